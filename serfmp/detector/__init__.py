@@ -1,5 +1,6 @@
 """Detects failures, keeps the member list, and spreads events and queries.
 
-The core, `swim` and `serf`, does no I/O; `process` drives it. Features add their own `part`. Of the other packages,
-the core imports only the pure ones: `model`, `wire` and `text`.
+The protocol logic (the *core*) is in the `swim` and `serf` packages. It does no I/O, and the only other packages that
+it imports are `model`, `wire` and `text`. The `process` module runs it, and features extend it by subclassing
+`DetectorPart`.
 """

@@ -26,9 +26,10 @@ Endpoint = tuple[str, int]
 
 
 class SendPacket(msgspec.Struct, frozen=True):
-    """Send one UDP packet that carries `parts`, each a complete message; the driver packs and encodes them.
+    """A request to send the messages in `parts` as one UDP packet.
 
-    `checksum` asks for the CRC layer. A `token` other than 0 asks for `core.send_failed` if the packet cannot be sent.
+    Each part is a complete encoded message, not yet compressed or encrypted. `checksum` adds a CRC. If `token` is
+    nonzero, a send error is reported to `core.send_failed`.
     """
 
     destination: Endpoint
@@ -38,9 +39,9 @@ class SendPacket(msgspec.Struct, frozen=True):
 
 
 class OpenStream(msgspec.Struct, frozen=True):
-    """Connect, send `request` (a complete message), read one message if `reply`. Answered by `core.stream_replied`.
+    """A request to send one message over TCP and, if `reply` is set, read the response.
 
-    `timeout` is in seconds from now and covers the whole exchange.
+    The result goes to `core.stream_replied`. `timeout` limits the whole exchange, in seconds.
     """
 
     token: int
@@ -72,13 +73,13 @@ class Resolve(msgspec.Struct, frozen=True):
 
 
 class Publish(msgspec.Struct, frozen=True):
-    """Deliver an event to handlers and streams, exactly once each."""
+    """Deliver an event at most once to each subscribed handler and RPC client. A full queue may drop it."""
 
     event: Event | HandlersChanged
 
 
 class MemberChanged(msgspec.Struct, frozen=True):
-    """Update a row in the copies of the member table."""
+    """Update a member in other processes' member lists."""
 
     member: Member
     is_update: bool = False
@@ -86,13 +87,13 @@ class MemberChanged(msgspec.Struct, frozen=True):
 
 
 class MemberForgotten(msgspec.Struct, frozen=True):
-    """Remove a row from the copies of the member table."""
+    """Remove a member from other processes' member lists."""
 
     name: str
 
 
 class RowChanged(msgspec.Struct, frozen=True):
-    """Update a row in the copies of a named table (`Core.table`), or remove it with None."""
+    """A request to update one row in every replica of `table`. A `row` of None deletes the key."""
 
     table: str
     key: str
@@ -112,7 +113,7 @@ class LifecycleChanged(msgspec.Struct, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """Answer a request with a value or an error message, or both, as `join` does."""
+    """The response to a request. Both `value` and `error` may be set."""
 
     request: RequestId
     value: Plain
@@ -120,7 +121,7 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 class StoreKeys(msgspec.Struct, frozen=True):
-    """Replace the `old` keys in the keyring file by `keys`, the primary first. Answered by `core.file_stored`."""
+    """Replace the `old` keys in the keyring file with `keys`, primary key first. Answered by `core.file_stored`."""
 
     old: tuple[bytes, ...]
     keys: tuple[bytes, ...]
@@ -133,14 +134,14 @@ class StoreKeys(msgspec.Struct, frozen=True):
 
 
 class StoreTags(msgspec.Struct, frozen=True):
-    """Write these tags to the tags file. Answered by `core.file_stored`."""
+    """Write the tags file, and report the result to `core.file_stored`."""
 
     tags: Mapping[str, str]
     stored: Callable[[str], None]
 
 
 class StoreState(msgspec.Struct, frozen=True):
-    """Replace the file with this name in `state_dir`, and sync it. Answered by `core.file_stored`."""
+    """A request to overwrite the file `name` in `state_dir` and fsync it. The result goes to `core.file_stored`."""
 
     name: str
     content: bytes
@@ -162,7 +163,7 @@ class KeysChanged(msgspec.Struct, frozen=True):
 
 
 class QueryProgress(msgspec.Struct, frozen=True):
-    """Send the client of a query an `ack`, a `response`, a `failure` or an `outcome` of a node, or `done`."""
+    """An update for the client that sent a query. `kind` is `ack`, `response`, `failure`, `outcome` or `done`."""
 
     request: RequestId
     kind: str
@@ -196,14 +197,14 @@ class Count(msgspec.Struct, frozen=True):
 
 
 class Gauge(msgspec.Struct, frozen=True):
-    """An effect that sets the gauge metric `name` to `value`."""
+    """Set a gauge metric."""
 
     name: str
     value: float
 
 
 class Samples(msgspec.Struct, frozen=True):
-    """An effect that records measurements (milliseconds, bytes or items) of one metric, collected over a batch."""
+    """Record several measurements of one metric, in milliseconds, bytes or items."""
 
     name: str
     values: tuple[float, ...]

@@ -1,12 +1,12 @@
-"""Exchanges packets, streams and fences with the gossip process, and passes its input to the core.
+"""The detector's connection to the gossip process, which owns the network sockets.
 
-Gossip keeps each frame until the detector has acknowledged it, and sends the rest to the next detector if this one is
-killed. Acknowledgements travel with other frames, or alone once a second.
+The gossip process keeps each frame until it is acknowledged, and resends unacknowledged frames if the detector
+restarts. Acknowledgements travel with other frames, or alone once a second.
 
-Packets that cannot be sent are dropped and counted, as on a network, unless gossip is just connecting. Other frames
-wait while gossip starts or is busy, and are lost if it is killed.
+When the gossip process is unavailable, outgoing packets are dropped and counted, except while the connection is being
+established. Other frames are queued, but are lost if that process is killed.
 
-A fence is a token that gossip echoes back after forwarding all input that had reached this host when it was sent.
+A *fence* is a token that the gossip process echoes after forwarding all network input that arrived before the token.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ if TYPE_CHECKING:
     from serfmp.process.loop import ZmqSocket
 
 FRAMES_PER_ITERATION: Final = 16
-"""Maximum number of frames received per loop iteration: at most 1024 packets."""
+"""Maximum number of messages read from the gossip process per loop iteration. Each holds up to 64 packets."""
 
 CONNECT_POLL: Final = 0.005
-"""Seconds between checks whether a gossip process that has sent a frame can be reached."""
+"""Polling interval in seconds while the connection to a new gossip process is not yet writable."""
 
 WAITING_LIMIT: Final[Annotated[int, Bound("the oldest is dropped", "serfmp.bus.gossip_dropped")]] = 1024
-"""Maximum number of streams and names queued while gossip restarts.
-
-These are stream operations and name lookups that wait to be sent to the gossip process.
-"""
+"""Maximum number of TCP operations and DNS lookups queued while the gossip process restarts."""
 
 UNACKNOWLEDGED_FRAMES: Final = 16
-"""Number of unacknowledged frames that forces an immediate ack. They fill at most half of gossip's 8 MiB buffer."""
+"""Number of frames from the gossip process after which the detector acknowledges them immediately.
+
+The gossip process buffers unacknowledged frames, and this limit keeps its 8 MiB buffer at most half full.
+"""
 
 
 def receive_frame(packets: ZmqSocket, part: bytes) -> tuple[frame_codec.Envelope, frames.Frame]:
@@ -72,7 +72,7 @@ class GossipChannel:
         self._log = LimitedLog(lambda level, text: child.log(level, "memberlist", text), child.loop.clock)
         self._generation = child.generations.get("gossip", 0)
         self._heard = False
-        """Whether a frame of the current gossip process has arrived."""
+        """Whether anything has been received from the gossip process since it last started."""
         self._is_connected = False
         """Whether the connection to the current gossip process is established in both directions."""
         self._restarted = False
@@ -85,7 +85,7 @@ class GossipChannel:
         self._settled = SettledMessages(core.ignores)
         self._waiting: deque[frames.Frame] = deque()
         self._last_handled = 0
-        """Sequence number of gossip's last frame that was handled."""
+        """Sequence number of the last fully handled frame from the gossip process."""
         self._last_acknowledged = 0
         self._must_acknowledge = False
         self._rest: tuple[frame_codec.Envelope, Iterator[tuple[frames.Packet, bytes]]] | None = None
@@ -93,7 +93,7 @@ class GossipChannel:
         self._fence_token = child.generation << 40
         self._fence_sent_at: float | None = None
         self.fenced_until = 0.0
-        """Time up to which all network input that reached this host has been passed to the core."""
+        """All network input that reached this host before this time has been handled."""
         packets = make_socket(child.context, zmq.PULL, hwm=PACKET_HWM)
         child.endpoints.bind(packets, "packets", child.generation)
         network = make_socket(child.context, zmq.PUSH, hwm=PACKET_HWM)
@@ -110,9 +110,9 @@ class GossipChannel:
         self._packets_to_send.append(packet)
 
     def flush(self) -> None:
-        """Send the packets of this iteration, with an acknowledgement.
+        """Send the queued packets and acknowledgements to the gossip process.
 
-        A changed ack payload is not worth waking gossip for; it is sent before the next packets.
+        A changed ack payload is included, to avoid waking that process twice.
         """
         if not self._packets_to_send and not self._must_acknowledge:
             return
@@ -132,24 +132,24 @@ class GossipChannel:
             self._counters["serfmp.udp.send_full"] += len(packets)
 
     def change_keys(self, keys: tuple[bytes, ...]) -> None:
-        """Give gossip new keys before any other frame, so that it has them when it sends the node's confirmation."""
+        """Pass new encryption keys to the gossip process, before any further outgoing message is sent."""
         self._keys = frames.Reconfigure({"keys": keys})
         self._must_acknowledge = True  # so that the next `flush` sends a frame
         self._child.send_control(self._keys)  # for the processes that the supervisor starts later
 
     def acknowledge(self) -> None:
-        """Acknowledge the frames handled so far to the gossip process, at the next `flush`. Call once a second."""
+        """Make the next `flush` tell the gossip process which frames were handled. Call once a second."""
         self._must_acknowledge |= self._last_handled != self._last_acknowledged
 
     def review_settled(self, changes: Changes) -> None:
-        """Find the alive messages that `changes` made relevant again.
+        """Update the gossip process's filter for duplicate alive messages after members have changed.
 
-        After the next `flush`, the gossip process stops dropping their duplicates.
+        From the next `flush` on, the filter lets through any duplicates that could now have an effect.
         """
         self._must_acknowledge |= self._settled.review(changes)
 
     def send(self, frame: frames.Frame) -> None:
-        """Send a frame now, or as soon as gossip is connected and has room."""
+        """Send a frame to the gossip process, queueing it while that process is disconnected or busy."""
         self._waiting.append(frame)
         if len(self._waiting) > WAITING_LIMIT:
             self._waiting.popleft()
@@ -198,9 +198,9 @@ class GossipChannel:
             self._handle(frame)
 
     def _receive_packets(self) -> None:
-        """Handle the rest of a frame of packets, in several iterations if it takes long.
+        """Pass received messages to the core, yielding to the event loop periodically.
 
-        A packet can have a thousand messages, and the longest one takes 25 ms.
+        A packet can hold a thousand messages, and a single message can take 25 ms.
         """
         if self._rest is None:
             return
@@ -265,7 +265,7 @@ class GossipChannel:
         self._core.gossip_lost(self._loop.clock())
 
     def _wait_for_connection(self, generation: int) -> None:
-        """Inform the core that gossip is connected, as soon as frames can also be sent to it."""
+        """Poll until the socket to the gossip process is writable, then notify the core."""
         if generation != self._generation:
             return
         if int(self._network.socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT:

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 def pass_request(child: Child, core: Core, id: RequestId, body: Body) -> str:
-    """Pass the body of a request frame to the core. Return the error with which the caller must answer, if any."""
+    """Decode a request and pass it to `Core.request`.
+
+    Return "" normally. If an exception occurs, return an error message, which the caller must send to the requester.
+    """
     try:
         core.request(id, plain.from_plain(body), child.loop.clock())
     except Exception as fault:  # noqa: BLE001  see the module docstring

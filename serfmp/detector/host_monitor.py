@@ -1,15 +1,13 @@
-"""Measures how much the host delays this agent, and reports it to the core, which then trusts its own probes less.
+"""Detects an overloaded or suspended host, so that the agent does not blame its own delays on other members.
 
-The evidence is lateness: how late the event loop of the detector ran, and how long a fence took through the gossip
-process. Of the last ten per-second maxima, the second largest is used, because a single slow iteration is no sign of
-pressure.
+Overload shows as *lateness*: event loop lag, and slow round trips to the gossip process. The worst delay of each second
+is kept for ten seconds. The second largest is used, so that a single outlier is ignored.
 
-If the kernel reports how long work waits for a CPU (PSI), lateness counts only while that is high: on an idle
-host the agent itself is the cause. The file is read once a second while there is lateness, and for the metrics; that
-takes 35 µs and no disk.
+If the kernel reports CPU pressure (PSI), lateness counts only under high pressure, because on an idle host the agent
+itself is the cause. Reading PSI takes 35 µs and no disk access.
 
-A host suspend does not show as lateness, because the monotonic clock stops too. But acks and refutations sent meanwhile
-are lost. Suspends are detected by comparing with a clock that keeps running.
+A suspend loses acks and refutations but causes no lateness, because the monotonic clock stops too. It is detected by
+comparing with a clock that keeps running.
 """
 
 from __future__ import annotations
@@ -27,27 +25,30 @@ if TYPE_CHECKING:
     from serfmp.process.child import Child
 
 POLL_PERIOD: Final = 1.0
-"""Seconds between checks of the host."""
+"""Seconds between checks of whether the host is overloaded or was suspended."""
 
 LEVELS: Final = (0.1, 0.2, 0.4)
-"""Minimum lateness in seconds for the pressure levels 1, 2 and 3. Serf's probe timeout is 0.5 s."""
+"""Scheduling delays, in seconds, at which CPU pressure levels 1, 2 and 3 begin.
+
+All are below Serf's probe timeout of 0.5 s.
+"""
 
 WINDOW: Final = 10
-"""Length in seconds of the sliding window of lateness samples. It equals the period of PSI `avg10`."""
+"""Seconds for which measured scheduling delays are kept. This matches Linux's `avg10` CPU pressure average."""
 
 BUSY_PERCENT: Final = 10.0
-"""Minimum CPU pressure of the host (PSI `some avg10`) in percent. Below it, lateness is ignored."""
+"""Minimum CPU pressure, in percent (Linux's PSI `some avg10`), at which the host is blamed for the agent's lag."""
 
 SHORTEST_SUSPEND: Final = 0.25
 """Shortest suspend that is reported, in seconds."""
 
 
 class Pressure:
-    """The pressure level of the host: 0 (none) to 3. Times are seconds of the loop's clock."""
+    """Rates the host's CPU overload from 0 (none) to 3. Every `now` is event loop time."""
 
     def __init__(self, files: tuple[str, ...] = PRESSURE_FILES) -> None:
         self._lateness: deque[tuple[int, float]] = deque(maxlen=WINDOW + 1)
-        """Pairs of (second, maximum lateness), for each recent second with a delay."""
+        """The agent's worst scheduling delay in each recent second that had one, as (second, delay) pairs."""
         self._descriptor = _open_first(files)
         self.waiting_percent: float | None = None
         """CPU pressure of the host (PSI `some avg10`) in percent. None without PSI. `read_waiting` updates it."""
@@ -63,7 +64,7 @@ class Pressure:
             late.append((second, seconds))
 
     def level(self, now: float) -> int:
-        """Return the CPU pressure level, 0 to 3. If the agent ran late, this also reads the kernel's PSI file."""
+        """Return the host's CPU overload level, from 0 (none) to 3."""
         lateness = self.lateness(now)
         if lateness < LEVELS[0]:
             return 0
@@ -73,13 +74,13 @@ class Pressure:
         return sum(lateness >= level for level in LEVELS)
 
     def lateness(self, now: float) -> float:
-        """Return the second-largest per-second maximum of lateness in the last `WINDOW` seconds, or 0."""
+        """Return the worst scheduling delay of the last `WINDOW` seconds, excluding the worst second as an outlier."""
         while self._lateness and now - self._lateness[0][0] > WINDOW:
             self._lateness.popleft()
         return sorted((late for _, late in self._lateness), reverse=True)[1] if len(self._lateness) > 1 else 0.0
 
     def read_waiting(self) -> float | None:
-        """Update `waiting_percent` and return it."""
+        """Read the host's CPU pressure into `waiting_percent` and return it (None if unavailable)."""
         self.waiting_percent = None
         if self._descriptor >= 0:
             try:
@@ -108,7 +109,7 @@ class SuspendDetector:
         self._reported = suspended()
 
     def check(self) -> float:
-        """Return for how many seconds the host was suspended since the last reported suspend, or 0."""
+        """Return the seconds that the host spent suspended. Each suspend is reported only once."""
         suspended = self._suspended()
         seconds = suspended - self._reported
         if seconds < SHORTEST_SUSPEND:
@@ -118,7 +119,7 @@ class SuspendDetector:
 
 
 class HostMonitor:
-    """Reports CPU pressure and host suspends to the core. Also updates their metrics and the core's queue gauges."""
+    """Notifies the failure detector when the host is overloaded or was suspended."""
 
     def __init__(self, child: Child, core: Core) -> None:
         self._child = child
@@ -131,7 +132,7 @@ class HostMonitor:
         child.reporter.before_metrics.append(self._set_gauges)
 
     def check_suspend(self, now: float) -> None:
-        """Report a suspend to the core. Call it before a member may be accused."""
+        """Tell the core if the host was suspended. Call this before running failure detection timers."""
         seconds = self._suspends.check()
         if seconds:
             self._child.metrics.counters["serfmp.detector.suspends"] += 1

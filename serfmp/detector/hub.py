@@ -3,24 +3,25 @@
 Theory of operation
 
 A consumer subscribes with what it wants: the member table, named tables such as the key-value store, and events that
-match a filter. From then on it gets one ordered stream. The hub knows no kinds of consumers.
+match a filter. From then on it gets one ordered stream.
 
-The stream carries three kinds of output. They differ in what a consumer that has missed some needs:
+The stream carries three kinds of output, each recovered differently after an interruption:
 
-* Rows are state. Only the latest row of each key matters, so rows of one iteration replace each other, and none are
-  kept for a consumer that is away. It gets a snapshot when it returns.
-* Events are history, and each must arrive once. They stay in the core's outbox, which survives the detector, until
-  all consumers have acknowledged them. The hub only has a position in the outbox for each consumer. Events that do not
-  match the filter move the position without waking the consumer. At most `EVENT_WINDOW` are in flight.
-* Answers belong to one generation of one consumer. They are kept until they are sent. If the detector is killed, the
-  consumer repeats its requests.
+* Table rows, such as members, are state: a new row replaces an unsent row with the same key. No rows are kept for an
+  unreachable consumer, which gets a snapshot when it returns.
+* Events are history, and each must arrive once. They stay in the core's outbox, a queue that survives detector
+  restarts, until all consumers have acknowledged them. The hub only tracks each consumer's position in the outbox.
+  Events that do not match the filter move the position without waking the consumer. At most `EVENT_WINDOW` are in
+  flight.
+* Answers to requests are kept until they are sent, and are discarded if the consumer restarts. If the detector is
+  killed, the consumer repeats its requests.
 
-The output of a loop iteration is sent at its end as one message: rows, then events, then answers. So a client that has
-an answer also sees what its request caused. A message costs both sides more than an event. Therefore a message with
-only events waits until the consumer's interval has passed since the last message.
+Each loop iteration ends by sending one message: rows, then events, then answers. So a client that has an answer also
+sees what its request caused. Messages are expensive, so a message with only events waits for the batching interval that
+the consumer chose when it subscribed.
 
-In a storm of updates, member rows whose status is unchanged also wait, and replace each other. So the consumers, and
-their blocking queries, watches and web UIs, wake up at a bounded rate. A join, leave or failure never waits.
+While members change rapidly, updates that leave a member's status unchanged are batched too. This limits how often the
+consumers, and their blocking queries, watches and web UIs, wake up. A join, leave or failure never waits.
 
 A consumer is in one of three states:
 
@@ -29,13 +30,13 @@ A consumer is in one of three states:
     RETRY_PERIOD   │    └──a send fails─────┤
                    └──────── away <─────────┘
 
-A snapshot is sent in slices, one per iteration, so that a large table delays no probe. All other output waits for its
-end. A row that changes meanwhile follows after the snapshot, whether its slice had the old or the new content. A send
-never blocks: it fails if the consumer has exited or stopped reading. The stream then starts again with a snapshot, the
-unacknowledged events and the unsent answers. The consumer drops repeated events by their sequence numbers.
+A snapshot is sent in slices, one per iteration, so that a large table delays no probe. All other output, including rows
+that change meanwhile, waits until the snapshot is complete. A send never blocks: it fails if the consumer has exited or
+stopped reading. The stream then starts again with a snapshot, the unacknowledged events and the unsent answers. The
+consumer drops repeated events by their sequence numbers.
 
-A reload changes handlers, and so the filter of a worker. It is an event in the outbox (`HandlersChanged`). After it the
-hub sends that worker no events until its new filter has arrived. So each event is judged by exactly one filter.
+A reload can change a worker's event filter. So after sending `HandlersChanged`, the hub holds that worker's events
+until its new filter arrives. This way, each event is matched against exactly one filter.
 """
 
 from __future__ import annotations
@@ -74,19 +75,19 @@ EVENT_WINDOW: Final[
 EVENTS_PER_FRAME: Final = 64
 
 ROWS_PER_SLICE: Final = 256
-"""Rows per slice of a snapshot; one slice is sent per loop iteration."""
+"""Rows sent per loop iteration when copying a whole table to another process."""
 
 STORM_INTERVAL: Final = 0.09
-"""Seconds between member update messages while updates are frequent.
+"""Seconds between batches of member updates while members change frequently.
 
-Slightly shorter than the gossip process's batch interval, so that an update does not wait twice.
+Keep this below the gossip process's batching interval, so that updates are not delayed twice.
 """
 
 UPDATES_BURST: Final = 32
 """Number of member update messages that may be sent without delay after a quiet period."""
 
 RETRY_PERIOD: Final = 0.05
-"""Seconds between a failed send and the attempt to resume."""
+"""Seconds before retrying a failed send to another process."""
 
 
 class _Consumer(msgspec.Struct):
@@ -110,11 +111,14 @@ class _Consumer(msgspec.Struct):
     snapshot: Iterator[frames.Frame] | None = None
     """The remaining slices of the snapshot being sent, or None. All other frames wait until it is complete."""
     before_events: dict[str | tuple[str, str], frames.Frame] = msgspec.field(default_factory=dict)
-    """The latest unsent rows, keyed by (table, key), by member name, or by "" for the detector's state."""
+    """Unsent state updates, which precede the events in the next message.
+
+    Table rows are keyed by (table, key), members by name, and the detector's own state by "".
+    """
     has_due_rows: bool = False
-    """Whether the next `flush` must send the table rows in `before_events`. If not, they wait for other output."""
+    """Whether a pending table update is too urgent to wait for batching."""
     after_events: list[frames.Frame] = msgspec.field(default_factory=list)
-    """Unsent answers and query updates. They follow the events in the next message."""
+    """Unsent responses and query results for the consumer's requests. Pending events are sent first."""
     check_outbox: bool = False
     """Whether the next `flush` must look for events in the outbox."""
     next_events_at: float = 0.0
@@ -137,7 +141,7 @@ class _Consumer(msgspec.Struct):
 
 
 class Hub:
-    """The detector's connections to its consumers."""
+    """Sends the detector's events and table updates to the agent's other processes."""
 
     def __init__(self, child: Child, core: Core, *, is_orchestrated: bool = False) -> None:
         self._child = child
@@ -158,12 +162,12 @@ class Hub:
     # --- output of the core -------------------------------------------------------------------------------------------
 
     def publish_member(self, member: Member, *, is_update: bool = False) -> None:
-        """Send a new or changed member row. With `is_update` (same status), it may be delayed for batching."""
+        """Send a member's new state to subscribers. Set `is_update` to allow batching if its status is unchanged."""
         self._publish(member.name, frames.MemberRow(member), is_due=not is_update)
         self._has_updates |= is_update
 
     def release_updates(self) -> None:
-        """Let the next `flush` send the member updates that were held back."""
+        """Make the next `flush` send the member updates that rate limiting delayed."""
         if not self._has_updates:
             return
         self._has_updates = False
@@ -179,7 +183,7 @@ class Hub:
         self._publish(name, frames.MemberRemoved(name))
 
     def publish(self, table: str, key: str, row: msgspec.Struct | None) -> None:
-        """Send a new or changed row of a named table, or remove it with None."""
+        """Send a row update to the processes that subscribe to `table`. A `row` of None deletes the key."""
         for consumer in self._consumers.values():
             if table in consumer.wants.tables and consumer.live:
                 # A replaced row would keep its position in the dict, but must not overtake earlier rows: the row that
@@ -201,9 +205,9 @@ class Hub:
                 consumer.has_due_rows |= is_due
 
     def publish_events(self, *, at_once: bool = False) -> None:
-        """Schedule sending new outbox events, after each consumer's batching interval or, with `at_once`, now.
+        """Schedule delivery of new events to the subscribed processes.
 
-        Consumers with `may_delay` wait for `send_delayed`, unless `at_once` is set or a monitor is attached.
+        Events are normally batched, and some wait for `send_delayed`. Set `at_once` to skip both delays.
         """
         # rpc lets events wait while no client streams them. A monitor must still get them immediately.
         is_monitored = self._child.page.monitored_until > self._child.loop.polled_at
@@ -214,15 +218,15 @@ class Hub:
                 consumer.next_events_at = 0.0
 
     def answer(self, name: str, generation: int, frame: frames.AnswerFrame | frames.QueryUpdate) -> None:
-        """Answer a request, or report on a query, unless the consumer has been restarted since."""
+        """Queue an answer or query update for a consumer, unless it restarted after making the request."""
         consumer = self._consumers.get(name)
         if consumer is not None and consumer.generation == generation:
             consumer.after_events.append(frame)
 
     def send_delayed(self) -> None:
-        """Schedule the events held for consumers that allow a delay. Call this once a second.
+        """Release the events held back for subscribers that accept late delivery. Call this once a second.
 
-        Also acknowledge, on each consumer's behalf, the events that its filter rejected.
+        Events that a subscriber filters out are acknowledged on its behalf.
         """
         for consumer in self._consumers.values():
             if consumer.may_delay:
@@ -233,7 +237,7 @@ class Hub:
             self._core.acknowledge(consumer.name, consumer.last_acknowledged)
 
     def send_report(self, report: frames.Report) -> bool:
-        """Send monitoring data to the consumer that wants it. Return False if it cannot receive it now."""
+        """Send monitoring data to the subscribed consumer. Return whether the data was sent."""
         for consumer in self._consumers.values():
             if consumer.wants.wants_reports and consumer.is_streaming:
                 return self._try_to_send(consumer, frame_codec.encode(report))
@@ -256,7 +260,7 @@ class Hub:
         return is_sending
 
     def flush(self) -> None:
-        """Send the collected frames, and as many events as the consumers' windows allow."""
+        """Send each consumer its pending output, with at most `EVENT_WINDOW` events unacknowledged."""
         now = self._child.loop.clock()
         if self._has_updates and now >= self._updates_pace.earliest:
             self.release_updates()
@@ -288,7 +292,7 @@ class Hub:
                 self._send(consumer, message)
 
     def _next_events(self, consumer: _Consumer) -> list[frames.Frame]:
-        """Take the wanted events from the outbox until it is empty or the consumer's window is full."""
+        """Take the next events that match the consumer's filter, stopping when `EVENT_WINDOW` are unacknowledged."""
         wanted = []
         in_flight = consumer.in_flight
         for event in self._core.outbox(consumer.last_examined):
@@ -306,7 +310,7 @@ class Hub:
         ]
 
     def _send(self, consumer: _Consumer, unsent: list[frames.Frame]) -> bool:
-        """Send frames in as few messages as possible. On failure, keep unsent answers for a retry and return False."""
+        """Send frames in as few messages as possible. On failure, schedule a resync and return False."""
         sent = 0
         for count, body in frame_codec.batch([frame_codec.encode(frame) for frame in unsent]):
             if not self._try_to_send(consumer, body):
@@ -349,7 +353,7 @@ class Hub:
             self._child.loop.skip_wait()
 
     def _take_snapshot(self, wants: frames.Subscribe) -> Iterator[frames.Frame]:
-        """Yield the named tables, then the members. Members come last, so they mark the snapshot as complete."""
+        """Yield a subscriber's tables in chunks. The member table comes last, and marks the snapshot as complete."""
         # Copy all tables at the same instant, because a row of one may declare another complete.
         tables = {table: list(self._core.table(table).items()) for table in wants.tables}
         for table, items in tables.items():
@@ -417,9 +421,10 @@ class Hub:
 
 
 def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str], is_orchestrated: bool = False) -> bool:
-    """Return whether an event matches one of these patterns: `*`, a kind, `user:NAME` or `query:NAME`.
+    """Return whether an event matches any pattern, such as `*`, `member-join` or `user:deploy`.
 
-    Only `handlers` matches `HandlersChanged`. With orchestration, its internal queries match only by exact name.
+    `HandlersChanged` matches only `handlers`. With `is_orchestrated`, internal `_serfmp_` queries match only by exact
+    name.
     """
     if isinstance(event, HandlersChanged):
         return "handlers" in patterns

@@ -1,11 +1,11 @@
 """The journal: the state that a killed detector leaves to its successor, as rows of a table in shared memory.
 
 The core collects changes of this state in `Context.changes`: a value for each key, or None to remove the key. The
-driver writes the changes of a batch, all or none, before it carries out the effects of the batch. So a successor knows
-all that peers, handlers and clients have seen.
+detector process writes each batch of changes atomically, before performing the resulting I/O. So a successor knows all
+that peers, handlers and clients have seen.
 
-A key is the name of a field of `Recovered`. If the field is a dictionary, its key follows, as in `("node", name)`.
-Times are seconds of the host's monotonic clock, which keeps running while no detector runs.
+A key is a field name of `Recovered`. Entries of dictionary fields use a tuple, such as `("node", name)`. Times are
+seconds of the host's monotonic clock, which keeps running while no detector runs.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ MESSAGE_OVERHEAD: Final = 512
 
 
 class SavedNode(msgspec.Struct, frozen=True, array_like=True):
-    """A row of SWIM's table."""
+    """The failure detector's saved state for one node."""
 
     name: str
     address: bytes
@@ -57,9 +57,9 @@ class Prune(IntEnum):
 
     NO = 0
     REMOVE = 1
-    """Remove the member locally; other nodes received the prune too."""
+    """Remove the member without a broadcast, because other nodes received the same removal request."""
     BROADCAST = 2
-    """Remove the member, and broadcast the prune."""
+    """Remove the member, and tell all nodes to do likewise."""
 
 
 class SerfMember(msgspec.Struct, array_like=True, gc=False):
@@ -78,7 +78,7 @@ class SerfMember(msgspec.Struct, array_like=True, gc=False):
     answered: bool = False
     """Whether a member that is gone had ever answered a probe."""
     just_failed: bool = False
-    """Whether the failure is recent. The snapshot still lists such a member (see `FailedMembers`)."""
+    """Whether the member failed so recently that the snapshot file still lists it as alive (see `FailedMembers`)."""
 
     @property
     def is_there(self) -> bool:
@@ -111,7 +111,7 @@ class PendingMember(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A member whose events wait to be published (see `serfmp.detector.serf.coalescing`)."""
 
     before: SerfMember | None
-    """The row when the last event about the member was published; None if there was none."""
+    """The member's state as of its last published event, or None before the first event."""
     row: SerfMember
     updated: bool
     reaped: bool
@@ -130,7 +130,7 @@ class KnownEvent(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> tuple[str, bytes]:
-        """The deduplication key among events with the same Lamport time."""
+        """The name and payload, which distinguish events sharing a Lamport time."""
         return self.name, self.payload
 
     @property
@@ -147,7 +147,7 @@ class KnownQuery(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> int:
-        """The deduplication key among queries with the same Lamport time."""
+        """The ID, which distinguishes queries sharing a Lamport time."""
         return self.id
 
     @property
@@ -217,11 +217,11 @@ class Recovered(msgspec.Struct):
 
     incarnation: int = 0
     clocks: tuple[int, int, int] = (1, 1, 1)
-    """Member, event and query clock."""
+    """The three Lamport clocks: membership, events and queries."""
     event_minimum: int = 0
     """Lowest Lamport time of user events that are delivered."""
     query_minimum: int = 0
-    """Lowest Lamport time of queries in which the node takes part."""
+    """Queries with a Lamport time below this value are ignored."""
     lifecycle: Lifecycle = Lifecycle.ALIVE
     leave_ltime: int = 0
     keys: tuple[bytes, ...] | None = None
@@ -246,7 +246,7 @@ class Recovered(msgspec.Struct):
     answered: dict[RequestId, bool] = msgspec.field(default_factory=dict)
     """IDs of the requests that already sent a user event or query, so that a retry sends nothing."""
     place: dict[str, Place] = msgspec.field(default_factory=dict)
-    """The last known locations of members that are not in the member table but are still searched for."""
+    """The last known addresses of former members that this node still tries to reconnect to."""
     has_joined: bool = False
     has_met_peer: bool = False
     tags: dict[str, str] | None = None

@@ -1,4 +1,4 @@
-"""Serializes members, events and requests as tagged lists, so that they can be decoded without knowing their class."""
+"""Serializes members, events and requests as lists whose first item identifies the class."""
 
 from __future__ import annotations
 

@@ -1,14 +1,13 @@
 """The detector process: drives the core (`serfmp.detector.core`) with a clock, sockets and files.
 
-An iteration of its event loop passes the input of gossip and of the consumers to the core and runs the timers that are
-due. Then it saves the changes of the core's state in shared memory, for the next detector if this one is killed, and
-only then carries out the effects.
+Each loop iteration passes input from the other processes to the core, and runs due timers. It then saves the state
+changes in shared memory, for crash recovery, before performing the I/O that the core requested.
 
 Two rules keep the slowness of this process from harming other members:
 
-* Before a timer may accuse a member, a fence goes to the gossip process and comes back after everything that had
-  reached this host. So an ack that is waiting in a buffer still counts.
-* Time in which this process did not run is reported to the core, which suspects no member for it.
+* Before a probe or suspicion times out, the gossip process must echo a token (a *fence*) to confirm that it forwarded
+  all received input. So an ack that is waiting in a buffer still counts.
+* Time during which this process was stalled does not count toward those timeouts.
 
 Nothing here blocks, except at the start and the end: threads write files, and the gossip process resolves names.
 """
@@ -58,19 +57,22 @@ MERGE_BUDGET: Final = 128
 """Members of a push/pull merged per loop iteration."""
 
 STALL: Final = 0.25
-"""Lateness of the loop, in seconds, that shows that this process was stopped or got no CPU time."""
+"""Event loop lag, in seconds, at which this process counts as paused or starved of CPU."""
 
 FENCE_POLL: Final = 0.02
-"""Maximum poll timeout in seconds while a failure detection timer waits for gossip to forward all pending input."""
+"""Maximum poll timeout in seconds while failure detection waits for the gossip process to forward pending input."""
 
 WATCHFUL_WAIT: Final = 0.25
-"""Maximum poll timeout in seconds during a probe or suspicion. It is short because a stall within a poll is missed."""
+"""Maximum seconds to sleep while a failure detection timer is pending.
+
+Longer sleeps could hide a stall of this process, which must postpone those timers.
+"""
 
 STATE_FORMAT: Final = 1
-"""Version of the content of the core's files in `state_dir`."""
+"""Format version of the detector's files in `state_dir`."""
 
 STATE_PERIOD: Final = 1.0
-"""Seconds between reports of the core's statistics to the consumers."""
+"""Seconds between the detector's statistics reports to other processes."""
 
 
 class Detector:
@@ -175,7 +177,7 @@ class Detector:
     # --- output -------------------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        """Save the changes of this iteration, then carry out its effects in order."""
+        """Save the core's state changes, then perform the I/O that it requested."""
         core, actions = self._core, self._actions
         while True:
             changes, effects = core.take_output()
@@ -283,7 +285,9 @@ class Detector:
 
 
 def _read_state_files(child: Child, config: CoreConfig, parts: list[type[DetectorPart]]) -> dict[str, bytes]:
-    """Read the features' files in `state_dir`. This blocks, because a drained node must announce itself as drained.
+    """Read the features' files in `state_dir`.
+
+    The read blocks, because the node's first alive message must already show whether it is drained.
 
     Log and skip corrupt files and unreadable caches. Raise `UserError` for any other unreadable file, because it must
     be neither ignored nor overwritten.

@@ -1,18 +1,16 @@
-"""Writes the snapshot file: members and Lamport times for the next start of the agent.
+"""Writes the snapshot file, which preserves members and Lamport times for the agent's next start.
 
-The snapshot follows from the journal: its lines are made from the same changes. They reach the file within `FLUSH`
-seconds, and the disk (fsync) within `SYNC` seconds, at a leave and at shutdown. A thread writes, so the event loop
-never waits for the disk.
+The snapshot is built from the same state changes as the journal. A change is written within `FLUSH` seconds. The file
+is fsynced within `SYNC` seconds, and also when the node leaves or shuts down. A background thread does the writing, so
+the event loop never waits for the disk.
 
-The writer tracks the state that replaying the file would produce, and skips lines that change nothing. It compacts the
-file to that state atomically (rename, fsync of the directory): on the first write, because a crash may have truncated
-the last line; when the file has grown far beyond its state; and every `SYNC` seconds after an error, until that
-succeeds.
+Changes are normally appended. The file is rewritten atomically when it grows too large, and every `SYNC` seconds after
+a write error until a rewrite succeeds. The first write is also a rewrite, because a crash may have truncated the last
+line.
 
-The first detector of an agent needs the state in the file, so it waits for the disk. The successor of a killed one has
-the journal. It must not wait for a disk that hangs, so the thread reads the file, and changes wait until then. A file
-that cannot be read stays as it is: it may have the only copy of its members and Lamport times. The thread reads it
-again every `SYNC` seconds.
+At agent startup, the detector blocks until the file is read. A restarted detector recovers from the journal instead,
+and must not hang on the disk, so it buffers changes while the thread reads the file. An unreadable file is never
+overwritten, because it may hold the only copy of the data. The thread retries the read every `SYNC` seconds.
 """
 
 from __future__ import annotations
@@ -40,21 +38,24 @@ if TYPE_CHECKING:
 FLUSH: Final = 0.1
 """Maximum seconds until a line is written to the file."""
 SYNC: Final = 5.0
-"""Seconds between calls of fsync while lines are written, and between attempts to use a disk that has failed."""
+"""Seconds between fsyncs of the snapshot file while it is changing.
+
+Failed reads and writes are retried at the same interval.
+"""
 COMPACT_MIN: Final = 128 * 1024
 """Size in bytes up to which the file is not compacted, as in Serf."""
 COMPACT_PER_MEMBER: Final = 256
-"""Bytes per live member that the snapshot file may reach before compaction, if that exceeds `COMPACT_MIN`."""
+"""Snapshot size that triggers compaction, in bytes per live member. The threshold is never below `COMPACT_MIN`."""
 COMPACT_GROWTH: Final = 2
 """Minimum factor by which the file grows between two compactions."""
 LARGEST: Final[Annotated[int, Bound("the rest is ignored")]] = 256 * 1024 * 1024
-"""Maximum number of bytes of a snapshot file that is read."""
+"""Maximum number of bytes to read from a snapshot file."""
 EARLY_LIMIT: Final[Annotated[int, Bound("members that were forgotten stay in it")]] = 128 * 1024
-"""Maximum number of changes that wait until the snapshot can be read."""
+"""Once this many changes are waiting for the snapshot file to be read, member removals are no longer buffered."""
 
 _THERE: Final = frozenset({MemberStatus.ALIVE, MemberStatus.LEAVING})
 _KEYS: Final = frozenset({"clocks", "lifecycle"})
-"""The journal keys, besides those of members, that affect the snapshot file."""
+"""The kinds of non-member state that the snapshot file records."""
 _LEFT: Final = frozenset({Lifecycle.LEAVING.value, Lifecycle.LEFT.value})
 
 
@@ -71,9 +72,9 @@ def load(path: str, rejoin: bool) -> tuple[SnapshotState, list[str]]:
 
 
 def _restore_compacted(directory: files.Directory, name: str) -> None:
-    """Rename the compacted file that Serf leaves if it crashes during a compaction.
+    """Rename `NAME.compact` to `NAME` if the snapshot file is missing.
 
-    Serf removes the old file before it renames the new one, which is complete or ends in a torn line.
+    Serf deletes the old snapshot before renaming the compacted one, and may have crashed in between.
     """
     try:
         os.stat(name, dir_fd=directory, follow_symlinks=False)
@@ -115,17 +116,20 @@ class SnapshotFile:
 
 
 class SnapshotWriter:
-    """Writes changes of the journal to the snapshot."""
+    """Keeps the snapshot file in sync with the detector's state."""
 
     def __init__(self, child: Child, saved: Changes) -> None:
-        """Read the file. `saved` is the journal of a killed detector, or empty."""
+        """Load the snapshot file.
+
+        `saved` holds the recovered state after a detector restart, and is otherwise empty.
+        """
         self._child = child
         self._path = child.config.snapshot_path
         self._rejoin = child.config.rejoin_after_leave
         self.state = SnapshotState()
         """The content of the file once all waiting lines are written."""
         self._early: Changes | None = {}
-        """Changes that wait until the file is read; None afterwards."""
+        """State changes buffered while the snapshot file loads; None afterwards."""
         self._file = SnapshotFile(self._path)
         self._read_error = ""
         """Why the file could not be read last time."""
@@ -154,7 +158,7 @@ class SnapshotWriter:
         self._thread.submit(lambda: load(self._path, self._rejoin), self._begin)
 
     def _begin(self, found: tuple[SnapshotState, list[str]] | None, error: str) -> None:
-        """Take over the state of the file, and write the changes that waited for it. After an error, read it again."""
+        """Adopt the loaded snapshot and write the buffered changes. If loading failed, schedule a retry."""
         if found is None:
             if error != self._read_error:
                 self._read_error = error
@@ -173,9 +177,9 @@ class SnapshotWriter:
         self.save(early)
 
     def save(self, changes: Changes) -> None:
-        """Write the changes of members and clocks.
+        """Write member and clock changes to the snapshot.
 
-        After a leave nothing more is written, because later changes are not the last state of the cluster.
+        Once this node starts to leave, its view of the cluster is unreliable, so changes are ignored.
         """
         if self._early is not None:
             for key, value in changes.items():
@@ -197,7 +201,7 @@ class SnapshotWriter:
             self._child.loop.call_later(0.0 if self._must_replace else FLUSH, self._write)
 
     def close(self, seconds: float) -> None:
-        """Flush the remaining lines to disk. Wait up to `seconds` for a pending read, and as long for the write."""
+        """Finish loading the snapshot, then flush pending changes to disk. Each step may block for `seconds`."""
         if self._early is not None:
             self._thread.finish(seconds)
         if self._early is None:

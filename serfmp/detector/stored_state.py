@@ -1,7 +1,7 @@
-"""Keeps a file in `state_dir` up to date with some of the core's state.
+"""Persists part of the detector's state in a file in `state_dir`.
 
-The file is replaced whole, by one `StoreState` effect at a time. Changes during a write are stored by the next write.
-After an error the write is repeated until it works. The driver logs errors.
+Each write replaces the whole file, and only one runs at a time. Changes made meanwhile go into the next write. Failed
+writes are logged and retried until they succeed.
 """
 
 from __future__ import annotations
@@ -18,11 +18,14 @@ STORE_INTERVAL: Final = 0.1
 """Minimum seconds between background writes of the file. A write that a request waits for is not delayed."""
 
 RETRY_INTERVAL: Final = 5.0
-"""Seconds between attempts after an error."""
+"""Seconds before a failed write is retried."""
 
 
 class StoredState:
-    """Keeps one state file up to date. `encode()` returns its content; `on_stored()` is called after each sync."""
+    """Keeps one file in `state_dir` up to date.
+
+    `encode()` must return the bytes to write. `on_stored()` is called whenever a write has safely reached the disk.
+    """
 
     def __init__(
         self, context: Context, name: str, encode: Callable[[], bytes], on_stored: Callable[[], None] = lambda: None
@@ -41,15 +44,15 @@ class StoredState:
         self._next_write = -math.inf
 
     def mark_changed(self) -> None:
-        """Write the file soon."""
+        """Schedule a rate-limited background write of the state file."""
         if not self._is_outdated:
             self._is_outdated = True
             self._plan()
 
     def store(self, done: Callable[[str], None]) -> None:
-        """Write the file now, or after the write in progress.
+        """Write the file as soon as possible, then call `done` with an error message, or "" on success.
 
-        Then call `done` with an error message, or "" on success. If the write in progress fails, `done` gets its error.
+        `done` may receive the error of a write that was already running. Failed writes are retried.
         """
         self._waiting.append(done)
         self._is_outdated = True

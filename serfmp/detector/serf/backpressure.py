@@ -1,12 +1,12 @@
 """Slows the senders of user events to the rate that gossip can carry, by delaying the answers to their requests.
 
-Without it, a fast sender overflows the broadcast queue, and events are dropped before every member has them. The event
-itself never waits, and no request is rejected.
+Otherwise a fast sender would overflow the broadcast queue, and events would be dropped before every member had them.
+The event itself never waits, and no request is rejected.
 
-While the backlog is large, each queued event reserves the time that `gossip_budget` needs for all its transmissions.
-An answer waits until the earlier reservations have passed. So a single sender waits a few milliseconds for each event,
-and none waits while the cluster is within the budget. Waiting for the queue to shrink would instead stall a sender
-for whole seconds, because queued events take turns and leave the queue together.
+While the backlog is large, each queued event reserves the time that its transmissions will take at the `gossip_budget`
+bandwidth limit. An answer is delayed until the earlier reservations have elapsed. So a single sender waits a few
+milliseconds per event, and nobody waits while traffic stays within the limit. Waiting for the queue to shrink would
+instead stall a sender for whole seconds, because queued events take turns and leave the queue together.
 
 Events of other nodes reserve time too, because every node retransmits every event.
 """
@@ -22,9 +22,15 @@ from serfmp.detector.swim.context import Context
 from serfmp.model.members import MemberStatus
 
 BACKLOG: Final = 2048
-"""Number of queued events above which senders wait: half of what the queue holds, and of what receivers remember."""
+"""Number of queued events above which senders are throttled.
+
+The queue and each receiver's deduplication buffer can each hold twice as many.
+"""
 HIGHEST_RATE: Final = 1536 * 1024
-"""Maximum bytes per second that gossip can retransmit with any budget, because `tick_packets` limits each round."""
+"""The highest rate, in bytes per second, at which gossip can retransmit.
+
+A larger `gossip_budget` does not help, because `tick_packets` limits the packets per gossip round.
+"""
 LONGEST_WAIT: Final = 1.0
 """Maximum seconds by which backpressure delays the answer to an event request."""
 SHORTEST_WAIT: Final = 0.001
@@ -32,7 +38,7 @@ SHORTEST_WAIT: Final = 0.001
 
 
 class Backpressure:
-    """Reserves gossip time for queued user events, and computes how long their senders must wait."""
+    """Slows down clients that send user events faster than gossip can spread them."""
 
     def __init__(self, context: Context, queue: TransmitQueue, members: Members) -> None:
         self._context = context
@@ -41,12 +47,12 @@ class Backpressure:
         self._reserved_until = -math.inf
 
     def delay(self, limit: float) -> float:
-        """Return the seconds for which the answer to the next event should wait, at most `limit`."""
+        """Return the seconds, at most `limit`, to delay the reply to a client that sends an event."""
         seconds = min(self._reserved_until - self._context.now, limit)
         return seconds if seconds >= SHORTEST_WAIT else 0.0
 
     def reserve(self, size: int) -> None:
-        """Reserve time for a message of `size` bytes that was just queued."""
+        """During a backlog, throttle event-sending clients by the time needed to gossip `size` more bytes."""
         queue, now = self._queue, self._context.now
         if queue.size <= BACKLOG:
             return

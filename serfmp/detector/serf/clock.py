@@ -1,20 +1,19 @@
-"""Lamport clocks: which Lamport times of other nodes are accepted, and which messages are new.
+"""Implements Lamport clocks that resist forged times, and the deduplication of events and queries.
 
-In a cluster without a key, any host can send messages. One message with the highest Lamport time would leave no time
-for later events, so not every time is accepted. But nodes that accept different times lose contact: a node drops events
-far below its clock as old. Therefore the limits depend on the node's own clock as little as possible:
+Without encryption, any host can send messages. A forged message with the maximum Lamport time would exhaust the clock,
+so implausible times are rejected. But nodes must agree on what is plausible, because a node whose clock jumps ahead
+drops the others' events as too old. Therefore the limits depend on the node's own clock as little as possible:
 
-* Up to `HALF`, every time is plausible. A clock that a forged message raised to `HALF` has as many times left, and all
-  nodes follow it, Serf agents included.
-* Above `HALF`, a message may be `STEP` ahead of the clock. Using up the other half takes many forged messages.
-* A node that is further behind, for example because it has just started, moves by up to `LEAP` with each exchange
-  of state that it starts. Outsiders cannot make it start one.
+* Every time up to `HALF` (2**63) is plausible. If a forged message raises a clock that far, all nodes follow, including
+  Serf agents, and half the range remains.
+* Above `HALF`, a message may be at most `STEP` ahead of the clock, so exhausting the range takes many forged messages.
+* A node that is further behind catches up by at most `LEAP` per push/pull. Only push/pulls that it initiates count,
+  because it then chooses the peer itself.
 
-If such an exchange shows that clocks are far apart, the node sends the latest times to all others (see `FarClocks`).
+A node that finds that clocks have diverged broadcasts its own (see `FarClocks`).
 
-User events and queries arrive several times. A `MessageRing` has one slot for each of the latest Lamport times, with
-the messages of that time, so that each is handled once. Older messages are dropped. The clock witnesses the time of a
-message before any rule can drop it.
+A `MessageRing` remembers recent events or queries, and drops duplicates and messages that are too old. Even a message
+that the ring drops advances the clock.
 """
 
 from __future__ import annotations
@@ -34,24 +33,24 @@ HALF: Final = 2**63
 """Midpoint of the 64-bit range. Lamport times up to this value are plausible regardless of the local clock."""
 
 STEP: Final = 2**24
-"""Maximum amount by which a message's Lamport time may exceed the local clock or `HALF`, whichever is higher.
+"""A received Lamport time is rejected if it exceeds `max(local clock, 2**63)` by more than this.
 
-No cluster sends this many events between two push/pulls.
+No real cluster sends this many events between two push/pulls.
 """
 
 LEAP: Final = 2**52
-"""Maximum advance of a Lamport clock per push/pull once it is past `HALF`. 1024 such leaps reach `CLOCK_MAX`."""
+"""Maximum amount by which one push/pull may advance a Lamport clock beyond 2**63 (`HALF`).
+
+Exhausting the clock therefore takes at least 1024 push/pulls.
+"""
 
 RING_BYTES: Final[
     Annotated[int, Bound("the oldest Lamport times are forgotten", "serfmp.event.forgotten", "it * 2")]
 ] = 32 * 1024 * 1024
-"""Maximum number of bytes of these events, and of the remembered queries.
-
-The limit applies to each `MessageRing`: one deduplicates user events, the other queries.
-"""
+"""Maximum size in bytes of each deduplication buffer: one for user events, and one for queries."""
 
 RING_LOG_INTERVAL: Final = 10.0
-"""Minimum seconds between log lines about evictions from a full message ring."""
+"""Minimum seconds between warnings that the buffer for deduplicating events or queries is full."""
 
 Message = TypeVar("Message", KnownEvent, KnownQuery)
 
@@ -63,13 +62,13 @@ class LamportClock:
         self.time = time
 
     def increment(self) -> int:
-        """Issue a Lamport time."""
+        """Return the current Lamport time, then advance the clock by one."""
         issued = self.time
         self.time = min(issued + 1, LTIME_MAX)
         return issued
 
     def witness(self, ltime: int) -> None:
-        """Advance the clock beyond `ltime`. The caller must check another node's time with `believes`."""
+        """Advance the clock beyond `ltime`. Call `believes` first if the time could be forged."""
         if ltime >= self.time:
             self.time = min(ltime + 1, LTIME_MAX)
 
@@ -78,9 +77,9 @@ class LamportClock:
         return ltime <= max(self.time, HALF) + STEP
 
     def catch_up(self, ltime: int) -> None:
-        """Advance toward `ltime`, a push/pull partner's clock. Above `HALF`, move by at most `LEAP`.
+        """Advance the clock toward `ltime`, a time that a peer reported in a push/pull.
 
-        A time above `CLOCK_MAX` is ignored.
+        Beyond 2**63, the clock advances by at most `LEAP` per call. A time above `CLOCK_MAX` is ignored.
         """
         if ltime <= CLOCK_MAX:
             self.witness(min(ltime, max(self.time, HALF) + LEAP))
@@ -121,7 +120,7 @@ class MessageRing(Generic[Message]):
             yield from slot.messages.values()
 
     def add(self, message: Message, name: str) -> bool:
-        """Add a message; `name` is for the log. Return False if it is known, old, or beyond the limit for its time."""
+        """Record a message. Return False if it is a duplicate, is too old, or too many share its Lamport time."""
         context, ltime = self._context, message.ltime
         self.clock.witness(ltime)
         if ltime < self.minimum:
@@ -146,7 +145,10 @@ class MessageRing(Generic[Message]):
         return True
 
     def has_room(self, ltime: int) -> bool:
-        """Return whether the local node may reuse `ltime`. Half of the messages allowed per time are left to peers."""
+        """Return whether this node may send another message with Lamport time `ltime`.
+
+        Half of `slot_limit` is reserved for peers.
+        """
         return ltime >= self.minimum and len(self._slot(ltime).messages) < self._context.config.slot_limit // 2
 
     def restore(self, messages: Mapping[tuple[int, int], Message]) -> None:
@@ -183,7 +185,7 @@ class MessageRing(Generic[Message]):
             self._context.changes[self._field, index, place] = None
 
     def _shrink(self) -> None:
-        """Remove the oldest Lamport times until the ring is an eighth below its limit."""
+        """Forget the oldest messages until the buffer uses at most 7/8 of `RING_BYTES`."""
         for slot in sorted(self, key=lambda slot: slot.ltime):
             if self._bytes <= RING_BYTES * 7 // 8:
                 break

@@ -1,17 +1,15 @@
-"""The local keyring, and changes of the keys on all nodes (docs/internals/protocol/serf.md).
+"""Manages the encryption keys of this node and of the cluster (docs/internals/protocol/serf.md).
 
-The keyring is journaled, so a restarted detector has the keys that the cluster agreed on, not those of the
-configuration. An agent that starts without a key never gets a keyring. If a keyring file is configured, a change is
-written to it first; if that fails, nothing changes. Changes are applied one at a time.
+Key changes are applied one at a time. A restarted detector keeps the changed keys, not the configured ones. An agent
+that starts without a key never gets a keyring. If a keyring file is configured, a change is written to it first; if
+that fails, nothing changes.
 
-`KeyManager` asks all nodes: one change at a time, lists at any time. A round ends when every live node has responded,
-or when the query times out. Before a removal, all live nodes are asked for their keys. The removal is refused if a
-node does not respond, or still encrypts with this key while others do not. This check is skipped with `force`, or if
-any node answers the listing with an error.
+`KeyManager` sends each operation as a query, and waits until all live nodes respond or the query times out. Before a
+removal, all live nodes are asked for their keys. The removal is refused if a node does not respond, or still encrypts
+with this key while others do not. This check is skipped with `force`, or if any node answers the listing with an error.
 
-In a large cluster most rounds lose a packet, so silent nodes are asked again. A change is never sent as a second query:
-delayed, that would undo a later change. Instead, a silent node gets the same query again, which it handles only once,
-and is asked for its keys, which show whether only its response was lost.
+Large clusters often lose packets, so unresponsive nodes get the same query again. A new query could arrive late and
+undo a later change. These nodes are also asked to list their keys, in case only their response was lost.
 """
 
 from __future__ import annotations
@@ -48,17 +46,14 @@ from serfmp.wire.serf_messages import (
 ROOM_PER_KEY: Final = 25
 """Minimum size of a key in a response, in bytes."""
 WAITING: Final[Annotated[int, Bound("new ones fail with an error")]] = 64
-"""Maximum number of queued changes of keys."""
+"""Maximum number of queued requests to install, use or remove an encryption key."""
 
 ATTEMPTS: Final = 6
 """Number of times that an unresponsive node is asked within one query timeout."""
 REPEATED_LIMIT: Final[Annotated[int, Bound("the others are asked in the next repetition")]] = 128
-"""Maximum number of silent nodes that are asked about their keys again at one time."""
+"""Maximum number of unresponsive nodes contacted in each retry of a keyring query."""
 NAMES_ROOM: Final[Annotated[int, Bound("the others go into another query")]] = 500
-"""Maximum bytes of a repeated query about keys for the names of its nodes.
-
-A retried key query lists the unresponsive nodes by name, and this caps the size of that list.
-"""
+"""Maximum number of bytes of target node names in one retry of a keyring query."""
 
 _NOT_STORED: Final = (
     "The primary key changed, but this agent has no keyring_file; add the new key to its "
@@ -109,7 +104,7 @@ class KeyRing:
                 self._begin()
 
     def _begin(self) -> None:
-        """Apply the queued key changes, until one must be written to the keyring file first."""
+        """Apply the queued key changes in order, pausing whenever the keyring file has to be written."""
         while self._waiting:
             change = self._waiting[0]
             try:
@@ -197,7 +192,7 @@ class _Round(msgspec.Struct):
     query: QueryKey = (0, 0)
     is_over: bool = False
     repeats: Counter[str] = msgspec.field(default_factory=Counter)
-    """How often each node was asked again."""
+    """Number of times that the keyring query was retried, by node name."""
     answered: set[str] = msgspec.field(default_factory=set)
     messages: dict[str, str] = msgspec.field(default_factory=dict)
     errors: int = 0
@@ -208,7 +203,7 @@ class _Round(msgspec.Struct):
 
     @property
     def fault(self) -> str:
-        """Serf's error message for this round; empty if all nodes succeeded."""
+        """The error message for this keyring query, in Serf's wording. Empty if all nodes succeeded."""
         if self.errors:
             return f"{self.errors}/{self.nodes} nodes reported failure"
         if len(self.answered) != self.nodes:
@@ -227,7 +222,11 @@ class _Round(msgspec.Struct):
         }
 
     def find_users(self, key: str) -> dict[str, str]:
-        """Return the nodes that may still need a key, with the reason. Empty if the round had any error."""
+        """Return `{node: reason}` for the nodes that may still need this encryption key.
+
+        The result is empty if any node responded with an error. If the key is the primary key of every node that
+        responded, only the silent nodes are returned.
+        """
         if self.errors:
             return {}  # no keyring there: the operation itself reports that in Serf's words
         reasons = dict.fromkeys(self.live - self.answered, "did not answer")
@@ -245,7 +244,7 @@ class KeyManager:
         self._members = members
         self._sent_queries = sent_queries
         self._changing: deque[tuple[RequestId, KeysRequest]] = deque()
-        """Requested changes; the first is running."""
+        """The queue of requests to change the cluster's encryption keys. The first is in progress."""
 
     def request(self, id: RequestId, request: KeysRequest) -> None:
         """Handle a key request. The `Answer` contains the results of all nodes, even if it reports an error."""
@@ -272,7 +271,7 @@ class KeyManager:
             self._start_round(request, lambda round_: self._end_change(round_, round_.fault))
 
     def _remove_unused(self, listed: _Round) -> None:
-        """Remove a key from the cluster, unless `listed`, the nodes' key lists, shows that one may need it."""
+        """Remove the requested key, unless the responses in `listed` show that a node may still use it."""
         _, request = self._changing[0]
         reasons = listed.find_users(request.key)
         if reasons:
@@ -412,7 +411,7 @@ def _read_key(payload: bytes) -> bytes:
 
 
 def _read_response(payload: bytes) -> KeyResponse:
-    """Return the response of a node. Raise `RemoteError` with Serf's message if it is invalid."""
+    """Decode a node's response to a keyring query. Raise `RemoteError`, in Serf's wording, if decoding fails."""
     try:
         response = decode_serf(payload)
     except RemoteError as fault:

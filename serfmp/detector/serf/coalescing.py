@@ -2,15 +2,15 @@
 
 See docs/internals/protocol/serf.md, Coalescing.
 
-Events are published when nothing has arrived for the quiescent period, at the latest one coalescing period after the
-first of them, and when the node leaves. Only events wait: the member table, replicas, log and snapshot change at once.
-What waits is in the journal, so a restarted detector publishes it.
+Buffered events are published after `quiescent_period` passes without a new event, or when the node leaves. No event
+waits longer than `coalesce_period`. Only events wait: the member table, replicas, log and snapshot change at once.
+Pending events are journaled, so they survive a detector restart.
 
 * Members: the events are the difference between the member as last published and as it is now. A node that joined and
   changed its tags gets both events, with the latest tags. A node that failed and came back gets none, unless its tags
-  changed. The order is join, update, failed, leave, reap, and members by name.
-* User events that allow coalescing: of each name, the events with the highest Lamport time are published, names in the
-  order in which they arrived. The others are superseded and counted. Discarded payloads are logged.
+  or address changed. Events are ordered join, update, failed, leave, reap. Each lists its members sorted by name.
+* User events that allow coalescing: among events with the same name, only those with the highest Lamport time are
+  published. Names keep their arrival order. Discarded payloads are counted in the log, at most hourly per name.
 """
 
 from __future__ import annotations
@@ -45,16 +45,19 @@ USER_EVENTS_LIMIT: Final[
         ),
     ]
 ] = 1024
-"""Maximum number of user events that are being collected."""
+"""Maximum number of user events held back for coalescing."""
 
 MEMBERS_LIMIT: Final[Annotated[int, Bound("all are delivered at once", "serfmp.coalesce.early", "it * 2048")]] = 4096
-"""Maximum number of members whose events are being collected."""
+"""Maximum number of members whose events are held back for coalescing."""
 
 LOG_INTERVAL: Final = 3600.0
-"""Minimum seconds between two log lines about the discarded payloads of one event name."""
+"""Minimum seconds between log lines saying that coalescing discarded a payload, per event name."""
 
 LOGGED_NAMES_LIMIT: Final[Annotated[int, Bound("further names are only counted", "serfmp.coalesce.superseded")]] = 128
-"""Maximum number of event names whose coalescing is logged within an hour."""
+"""Maximum number of log lines per hour saying that coalescing discarded user event payloads.
+
+Each event name gets at most one line.
+"""
 
 _ORDER: Final = (
     EventKind.MEMBER_JOIN,
@@ -70,7 +73,7 @@ _GONE_KINDS: Final = {
 
 
 class _Window:
-    """The period in which events are collected. It starts with the first event; `close` is called at its end."""
+    """A debounce timer that calls `close` when the buffered events are due to be published."""
 
     def __init__(self, context: Context, close: Callable[[], None]) -> None:
         self._context = context
@@ -80,7 +83,7 @@ class _Window:
         self._first = self._last = 0.0
 
     def extend(self) -> None:
-        """Open the window for a new event, or extend it if it is already open."""
+        """Start or extend the coalescing period, because an event arrived."""
         now = self._last = self._context.now
         if self._timer is NO_TIMER:
             self._first = now
@@ -112,9 +115,9 @@ class Coalescing:
         self._outbox = outbox
         self._enabled = context.config.coalesce_period > 0 and context.config.quiescent_period > 0
         self.members = saved.pending_member
-        """Members with waiting events, by name."""
+        """Members whose events are buffered for coalescing, by name."""
         self.events = [saved.pending_event[place] for place in sorted(saved.pending_event)]
-        """Waiting user events."""
+        """User events held back for coalescing."""
         self._logged: dict[str, float] = {}
         """When discarded payloads were last logged, by event name.
 
@@ -169,7 +172,7 @@ class Coalescing:
     # --- user events --------------------------------------------------------------------------------------------------
 
     def user_event(self, event: KnownEvent) -> None:
-        """Publish a user event: immediately, unless it allows coalescing."""
+        """Publish a user event, or hold it back if it can be coalesced."""
         if not (event.coalesce and self._enabled):
             self._outbox.user_event(event)
             return
@@ -188,7 +191,7 @@ class Coalescing:
         self.events.append(event)
 
     def _take_latest(self) -> list[KnownEvent]:
-        """Remove the waiting user events. Return the events with the highest Lamport time of each name."""
+        """Empty the buffer of user events, and return the newest events (by Lamport time) for each event name."""
         waiting, self.events = self.events, []
         by_name: dict[str, list[KnownEvent]] = {}
         for place, event in enumerate(waiting):

@@ -1,16 +1,16 @@
-"""Resolve name conflicts: the members vote on which of two nodes with one name may keep it.
+"""Resolves name conflicts: when two nodes have the same name, the members vote on which node keeps it.
 
-The local node asks all members which address they know for the name. It stays if more than half of the votes are for
-its address. After a tie, the node with the lower address stays. The loser shuts down without a leave, because a leave
-would also be about the other node. The differences from Serf (docs/internals/protocol/serf.md, Name conflict) have
-these reasons:
+The local node asks all members which address they know for the name, and stays if a majority answers with its address.
+In a tie, the lower address wins. The loser shuts down without announcing a leave, which would mark the winner as left
+too. The procedure differs from Serf's (docs/internals/protocol/serf.md, Name conflict) in three ways:
 
-* Without a key, any host can invent members. So a vote counts only from a member that answered a ping of the local
-  node. In a young cluster, most members have not been probed yet: the local node pings the voters among them.
-* Without votes nothing is decided, and the next report of the conflict starts another vote. One vote runs at a time,
-  and the pause between votes grows until there was no conflict for `LONGEST_PAUSE`.
-* The local node votes against the asker only if the member answers a new ping at its known address. The asker may be
-  this member, which failed and was started elsewhere: then it gets the vote as soon as its new address is accepted.
+* Without encryption, any host can invent members, so a vote counts only if the voter has answered a ping from the local
+  node. Voters that were not probed yet, as is common in a young cluster, are pinged during the vote.
+* If nobody votes, nothing is decided, and the next report of the conflict starts another vote. One vote runs at a time.
+  The pause between votes doubles, and is reset after `LONGEST_PAUSE` seconds without a conflict.
+* Before voting against a node, a member checks that the name's known address still answers a ping. The conflict may
+  just be a failed member restarting elsewhere. In that case, the member votes for the new address once it has accepted
+  the move.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ from serfmp.wire.serf_messages import INTERNAL, ConflictResponse, QueryMessage, 
 
 NAME: Final = "conflict"
 PAUSE: Final = 5.0
-"""Seconds before the second vote, doubled for each later vote."""
+"""Initial pause in seconds between votes on a name conflict. It doubles each time."""
 LONGEST_PAUSE: Final = 300.0
-"""Maximum seconds between two votes."""
+"""Maximum required pause in seconds between votes on a name conflict."""
 LONGEST_DELAY: Final = 10.0
-"""Maximum seconds that a voter waits for the disputed member's ack or new address. Then it abstains."""
+"""Seconds that a node tries to determine who owns a conflicting name before it abstains from voting."""
 DELAYED_VOTES: Final[Annotated[int, Bound("further votes are not sent")]] = 64
-"""Maximum number of votes in name conflicts that wait until the member is probed."""
+"""Maximum number of name conflict votes postponed while this node pings the name's known owner."""
 PINGED_VOTERS: Final[Annotated[int, Bound("further ones count only if a probe finds them in time")]] = 64
-"""Maximum number of voters in a name conflict that are pinged because they never answered a probe."""
+"""Maximum number of voters pinged during a name conflict to verify that they exist."""
 PING_INTERVAL: Final = 0.2
 """Seconds between retransmissions of an unanswered ping."""
 
 
 class Conflicts:
-    """Runs votes on the local node's name, and votes in other nodes' conflicts. Calls `give_up()` on a lost vote."""
+    """Resolves node name conflicts by majority vote. Calls `give_up()` if the local node loses its name."""
 
     def __init__(
         self, context: Context, members: Members, sent_queries: SentQueries, give_up: Callable[[], None]
@@ -60,7 +60,7 @@ class Conflicts:
         self._votes: dict[str, bool] = {}
         """Whether each voter voted for the local node, by name of the voter."""
         self._pings: list[SentPing] = []
-        """Pings that check whether voters exist. Only voters that never answered a probe get a ping."""
+        """The pings sent to verify that voters in a name conflict are real nodes."""
         self._next_vote_at = float("-inf")
         self._pause = PAUSE
         self._delayed = 0
@@ -125,7 +125,7 @@ class Conflicts:
         context.repeat_ping(ping, endpoint, PING_INTERVAL)
 
     def _decide(self) -> None:
-        """Decide the name conflict. Without a key, only voters that answered a ping, before or after voting, count."""
+        """Count the votes in a name conflict, and shut down if the local node lost."""
         wins_tie, self._wins_tie = self._wins_tie, None
         for ping in self._pings:
             self._context.forget_ping(ping)
@@ -160,7 +160,7 @@ class Conflicts:
             self._vote_when_certain(name, query, respond)
 
     def _vote_when_certain(self, name: str, query: QueryMessage, respond: Respond) -> None:
-        """Vote on a disputed name once its holder is clear: the member moved to the asker's address, or acks a ping."""
+        """Vote in a name conflict once it is clear which address owns the name."""
         context = self._context
         latest = context.now + min(query.timeout_ns / 1e9, LONGEST_DELAY)
         ping = context.create_ping(name)

@@ -1,15 +1,15 @@
 """Network coordinates of the local node and of members (docs/internals/protocol/serf.md, Network coordinates).
 
-`CoordinateClient` computes the local coordinate. Its results are exactly those of Serf. Therefore sums are added from
-left to right, and distances inside the algorithm are whole nanoseconds converted to seconds.
+`CoordinateClient` computes the local coordinate. To match Serf's results exactly, it adds floats from left to right,
+and truncates intermediate distances to whole nanoseconds.
 
-A peer can send any coordinate. Invalid and impossible ones are rejected and counted, so that a single forged one cannot
-move the local coordinate far. If all samples are rejected, the local coordinate must be wrong, and starts again at the
-origin.
+A peer can send any coordinate. Invalid and impossible coordinates are rejected and counted, so that a single forgery
+cannot move the local coordinate far. If samples keep being rejected, the local coordinate must be wrong, and is reset
+to the origin.
 
-Every ack contains the local coordinate. A direct ack whose arrival time is precise updates it. Only the last
-coordinate of each current member is kept. The local coordinate is journaled every few seconds, so that a restarted
-detector continues with it.
+Every direct ack carries its sender's coordinate. The local coordinate is updated whenever the round trip of a direct
+ping was measured precisely. Only the last coordinate of each current member is kept. The local coordinate is saved
+every few seconds, so that it survives a detector restart.
 """
 
 from __future__ import annotations
@@ -42,26 +42,26 @@ FARTHEST: Final = 3600.0
 """Maximum value in a valid coordinate, in seconds."""
 
 TOLERANCE: Final = 2.0
-"""Maximum seconds by which the coordinate distance to a peer may exceed the measured round trip.
+"""Maximum seconds by which the round trip predicted from a peer's coordinate may exceed the measured one.
 
-Every agent starts at the origin, so at first the distance is wrong by up to the longest round trip of the network. A
-sample changes the local position and height by a quarter of the tolerance at most.
+The limit is generous, because a new agent's predictions can be off by the network's longest round trip. It still bounds
+the harm from a forged coordinate, which can shift the local position and height by at most a quarter of this value.
 """
 
 REFUSALS_IN_A_ROW: Final = 20
-"""Number of consecutive RTT samples rejected for exceeding `TOLERANCE` after which the local coordinate is reset."""
+"""The local coordinate is reset after this many consecutive samples are rejected for exceeding `TOLERANCE`."""
 
 RECORD_PERIOD: Final = 5.0
 """Minimum seconds between two writes of the local coordinate to the journal."""
 FORMER_MEMBERS: Final = 16
-"""Number of surplus coordinates, beyond the member count, above which those of former members are purged."""
+"""Coordinates of former members are purged once coordinates outnumber members by more than this."""
 
 _ZERO: Final = 1e-6
 _NANOSECONDS: Final = 1_000_000_000
 
 
 class CoordinateTuning(msgspec.Struct, frozen=True):
-    """The constants of the algorithm. All nodes of a cluster should use the same."""
+    """Parameters of the Vivaldi network coordinate algorithm. They should be equal on all nodes."""
 
     dimensions: int = DIMENSIONS
     error_max: float = 1.5
@@ -92,7 +92,7 @@ def apply_force(
 
 
 class CoordinateClient:
-    """The local coordinate and recent samples. `random` returns numbers from 0 to 1.
+    """Computes the local network coordinate from round-trip times. `random()` returns numbers from 0 to 1.
 
     Call `forget` for each member that is removed; otherwise its samples stay in memory.
     """
@@ -109,7 +109,7 @@ class CoordinateClient:
         self._reset()
 
     def forget(self, node: str) -> None:
-        """Forget the round trips to a node."""
+        """Discard a node's round-trip time samples."""
         self._latencies.pop(node, None)
 
     def update(self, node: str, other: Coordinate, round_trip: float) -> str:
@@ -234,7 +234,7 @@ class Coordinates:
 
     @property
     def resets(self) -> int:
-        """How often the local coordinate was reset."""
+        """Number of times that the local network coordinate was reset."""
         return self._client.resets
 
     def ping_completed(self, node: str, round_trip: float, payload: bytes) -> None:
@@ -273,7 +273,7 @@ class Coordinates:
             self._client.forget(node)
 
     def round_trip(self, node: str) -> float | None:
-        """Return the estimated round trip to a member in seconds; None if it is unknown, or without coordinates."""
+        """Estimate the round-trip time to a member in seconds. Return None if coordinates are missing or disabled."""
         if node == self._context.config.node:
             return 0.0
         other = self.get(node) if self.enabled else None

@@ -1,16 +1,16 @@
 """Recovers members that are marked failed but still running, after a partition, firewall rule or lost refutation.
 
-For `REMINDED_TIME`, the live members take turns to send each failed member an accusation in every probe period. A
-member that runs refutes it. If that member has declared the accuser failed, too, it exchanges state with it.
+For `REMINDED_TIME` seconds, live members take turns sending a suspect message to each failed member every probe period.
+A member that is still running announces that it is alive, and starts a push/pull if it had marked the sender as failed.
 
-The turns assume that all members see the same failures. If one failed member returns and others do not, this node may
-be the only one that shows them as failed. So it exchanges state with a live member.
+Taking turns works only if all members see the same failures. If one failed member returns and others do not, this node
+may be the only one that shows them as failed. So it exchanges state with a live member.
 
-The accusation is not a ping. So a new agent at this address, which does not know the accuser, stays alone until it
-joins: otherwise it would get the old events that its join is meant to skip.
+Pings are deliberately not used. A new agent at the failed member's address would respond by exchanging state, and could
+then run handlers for events from before its start. A suspect message from an unknown sender starts no exchange.
 
 A failed member also stays in the snapshot for twice the minimum suspicion timeout. Otherwise, if agents are stopped one
-after another, fast failure would leave the last ones without a member to rejoin.
+after another, their failures would be detected so quickly that the last agents would remember no member to rejoin.
 """
 
 from __future__ import annotations
@@ -28,16 +28,22 @@ from serfmp.wire.address import to_text
 from serfmp.wire.messages import Suspect, encode
 
 REMINDED_TIME: Final = 3600.0
-"""Seconds for which a failed member is sent accusations, so that it can refute. Then only `Search` contacts it."""
-FIRST_COPIES: Final = 3
-"""Number of members that send a newly failed member a suspect message in each probe period.
+"""Seconds to keep sending suspect messages to a failed member, prompting it to announce that it is alive.
 
-Members take turns, so one is too few while they disagree on whose turn it is.
+Afterwards, only `Search` tries to reconnect.
+"""
+FIRST_COPIES: Final = 3
+"""Number of members that try to contact a newly failed member in each probe period.
+
+The redundancy covers brief disagreements about whose turn it is.
 """
 
 
 class FailedMembers:
-    """Sends suspect messages to recently failed members, at most one per probe period, so that they can refute."""
+    """Prompts recently failed members to announce that they are alive, in case they are still running.
+
+    The node sends at most one prompt, a suspect message, per probe period.
+    """
 
     def __init__(self, context: Context, swim: Swim, serf: Serf) -> None:
         self._context = context
@@ -47,7 +53,7 @@ class FailedMembers:
         self._ping: SentPing | None = None
         self._is_exchanging = False
         self._has_return = False
-        """Whether a failed member has returned since the last tick."""
+        """Whether a failed member has come back since `_tick` last ran."""
         serf.members.on_failure.append(self._plan)
         serf.members.on_return.append(self._note_return)
         if context.departures.reminders:
@@ -56,7 +62,10 @@ class FailedMembers:
             self._plan()
 
     def _plan(self) -> None:
-        """Schedule a tick for the next wall-clock probe period, so that all members agree on whose turn it is."""
+        """Schedule the next attempt to contact a failed member.
+
+        The schedule follows the wall clock, so that all members agree on whose turn it is.
+        """
         if self._timer.callback is None:
             interval, now = self._context.profile.probe_interval, self._context.wall_time()
             period = int(now / interval + 1.1)  # a tick that came a moment early is not repeated
@@ -98,7 +107,10 @@ class FailedMembers:
         context.after(context.profile.gossip_interval, check)
 
     def _handle_accusation(self, accuser: str) -> None:
-        """Ping an accuser that is marked failed, and sync if it answers. Connecting without a ping might hang."""
+        """Push/pull with a supposedly failed member that suspects this node.
+
+        Ping first, because connecting might hang.
+        """
         context, row = self._context, self._serf.members.get(accuser)
         if row is None or row.status is not MemberStatus.FAILED or self._serf.lifecycle is not Lifecycle.ALIVE:
             return

@@ -1,8 +1,8 @@
 """Decides what happens with a Lamport time that is far ahead of the local clock.
 
-Such a time is forged, or shows that this node is behind. A node that follows it alone drops the events of all others
-as old. So without a key, it is accepted only from a message that reaches the other nodes too, or from an exchange of
-state that this node started. `serfmp.detector.serf.clock` has the limits for a single step.
+Such a time is forged, or shows that this node is behind. A node whose clock jumps ahead of its peers' would discard all
+their events. So without encryption, the time is accepted only from a message that reaches the other nodes too, or from
+an exchange of state that this node started. `serfmp.detector.serf.clock` limits how far a clock may jump.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from serfmp.wire.messages import User, encode
 from serfmp.wire.serf_state import PushPullState
 
 NEAR: Final = 512
-"""A Lamport time at most this far ahead of the local clock is always accepted. Serf drops events further behind."""
+"""A received Lamport time is always accepted if it is at most this far ahead of the local clock.
+
+The value matches Serf's event buffer size. Serf drops events that are further than this behind its clock.
+"""
 
 FAR_TIMES_INTERVAL: Final = 10.0
 """Minimum seconds between two log lines about Lamport times that are not accepted."""
@@ -28,13 +31,13 @@ VERIFY_PARTNERS: Final = 3
 """Number of push/pulls started to cross-check a peer's Lamport clocks when they are implausibly far ahead."""
 
 SPREAD_PARTNERS: Final = 6
-"""Number of push/pulls that the node starts when other nodes' clocks are far behind.
+"""Number of peers that a node syncs with when it finds that Lamport clocks have diverged.
 
-If every node does so, 99.7% of the nodes are reached.
+If each peer does likewise, 99.7% of the cluster catches up.
 """
 
 CLOCKS_INTERVAL: Final = 10.0
-"""Minimum seconds between two rounds that verify or spread clocks. It grows with the cluster, as for push/pulls."""
+"""Minimum seconds between attempts to resynchronize diverged Lamport clocks. The interval grows with the cluster."""
 
 
 class FarClocks:
@@ -64,9 +67,10 @@ class FarClocks:
     def merge(
         self, remote: PushPullState, source: Endpoint, started: bool, alone: bool, spread: Callable[[], None]
     ) -> int:
-        """Merge the peer's clocks from a push/pull. Return the number of additional push/pulls to start.
+        """Merge a peer's Lamport clocks from a push/pull. Return the number of additional push/pulls to start.
 
-        Call `spread` if other nodes are far behind: the peer, or nodes whose clocks equal ours before the merge.
+        `spread` is called to broadcast the clocks if the peer lags far behind, or if the merge put this node far ahead
+        of its cluster.
         """
         started = started or self._context.config.trusts_peers
         theirs = (remote.ltime, remote.event_ltime, remote.query_ltime)

@@ -2,15 +2,15 @@
 
 See docs/internals/protocol/serf.md, Graceful leave.
 
-*Graceful leave.* First the leave intent spreads, then SWIM's announcement that the node left; then the node answers
-probes for a while. Both messages are also sent directly to several members. A step ends when gossip has sent its
-message often enough, at the latest after `SPREAD_PERIODS`, so that a busy cluster does not delay the leave. The leave
-is journaled before it is announced. A restarted detector continues it with the same Lamport time.
+*Graceful leave.* The node first broadcasts that it intends to leave (the *leave intent*), then that it has left, and
+finally answers probes for a while. Both messages are also sent directly to several members. The node waits at most
+`SPREAD_PERIODS` gossip intervals for each broadcast, so that a busy cluster does not delay the leave. The leave is
+journaled before it is announced, so a restarted detector continues it with the same Lamport time.
 
-*Force-leave.* A node that still runs must receive the leave intent, so that it can refute it. Therefore the intent is
-also sent to it directly, and peers are counted before the intent is applied here: afterwards, in a cluster of two,
-there seems to be none. A member that still runs is never pruned. Its intent is sent without the prune flag, which other
-nodes might obey. If the node then leaves, the prune follows.
+*Force-leave.* The leave intent is also sent directly to the target, which can object if it is still running. Peers are
+counted before the intent is applied, or a two-node cluster would appear to have no peer to notify. A request to *prune*
+the target (erase it from all member lists) is held back while the target appears to be running, and is broadcast once
+the target is gone. Otherwise other nodes might erase a running member.
 """
 
 from __future__ import annotations
@@ -27,9 +27,15 @@ from serfmp.model.requests import RequestId
 from serfmp.wire.serf_messages import LeaveIntent
 
 SPREAD_PERIODS: Final = 5
-"""Maximum duration of one step of a leave, in gossip intervals. Gossip reaches 1000 nodes in five."""
+"""Maximum number of gossip intervals that a leaving node waits for each of its announcements to spread.
+
+Five intervals are enough to reach 1000 nodes.
+"""
 HANDED_AT_LEAST: Final = 3
-"""Minimum number of members that are sent each leave message directly. A higher retransmit limit overrides it."""
+"""Minimum number of members that a leaving node notifies directly, in addition to gossip.
+
+If gossip's retransmit limit is higher, that many members are notified.
+"""
 
 
 class Leaving:
@@ -88,7 +94,7 @@ class Leaving:
         self._context.effects.extend(Answer(asked, None) for asked in waiting)
 
     def _end_step(self, begin_next: Callable[[], None]) -> Callable[[], None]:
-        """Return a broadcast completion callback that starts the leave's next step, `begin_next`. So does a timeout."""
+        """Return a callback that runs `begin_next` when a broadcast completes. A timeout also runs `begin_next`."""
         limit = min(self._context.config.broadcast_timeout, SPREAD_PERIODS * self._context.profile.gossip_interval)
         return self._serf.when_spread(limit, lambda _in_time: begin_next())
 

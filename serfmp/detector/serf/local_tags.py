@@ -1,11 +1,11 @@
-"""Changes the node's tags while it runs.
+"""Changes the local node's tags at runtime.
 
-A change deletes tags, then sets others. Tags that are too large are rejected before anything changes. With a tags file,
-the new tags take effect after they have been written to it; if that fails, nothing changes. A request is answered when
-gossip has sent the tags often enough. It gets an error if that takes longer than the broadcast timeout, or writing the
-file longer than `STORE_LIMIT`; the change then takes effect later.
+A request can both delete and set tags; deletions are applied first. Oversized tags are rejected before anything
+changes. If a tags file is configured, new tags take effect only after they were written successfully. A request is
+answered when the broadcast completes. If the broadcast times out, or the write takes more than `STORE_LIMIT` seconds,
+the client gets an error, but the change still takes effect later.
 
-Only the operator's tags enter the file. A feature that adds tags of its own replaces the `Announcer`.
+Only user-defined tags are saved. Plug-ins add their own tags through `Hooks.announce_with`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class OwnMeta:
 
     @property
     def is_deferred(self) -> bool:
-        """Whether the first announcement waits for `end_deferral`."""
+        """Whether the node's first alive message is held back until `end_deferral`."""
         return self._local.is_deferred
 
     def defer(self) -> None:
@@ -79,7 +79,7 @@ class Announcer:
         self._context = context
         self._meta = meta
         self.tags = tags
-        """The operator's tags: those of the configuration or the tags file, and of `serfmp tags`."""
+        """The user-defined tags, excluding those that the agent adds automatically."""
 
     def next_announcement(self) -> bytes:
         """Return the metadata that the caller is about to announce."""
@@ -101,7 +101,7 @@ class LocalTags:
     """Applies changes to the local node's tags, one at a time."""
 
     def __init__(self, context: Context, swim: Swim, serf: Serf, saved: dict[str, str] | None) -> None:
-        """Continue with the tags of a killed detector, or begin with those of the configuration."""
+        """Use the `saved` tags after a detector restart, and otherwise the configured tags."""
         self._context = context
         self.meta = OwnMeta(swim)
         self.announcer = Announcer(context, self.meta, dict(context.config.tags) if saved is None else saved)
@@ -112,7 +112,7 @@ class LocalTags:
 
     @property
     def tags(self) -> dict[str, str]:
-        """The operator's tags."""
+        """The node's user-defined tags, excluding those that the agent adds automatically."""
         return self.announcer.tags
 
     def _save(self, tags: dict[str, str], former: Mapping[str, str]) -> None:
@@ -143,7 +143,7 @@ class LocalTags:
             change.id = None
 
     def _apply_next(self) -> None:
-        """Apply the waiting changes, until one must be written to the tags file first."""
+        """Apply the queued tag changes in order, pausing whenever the tags file has to be written."""
         while self._waiting:
             change = self._waiting[0]
             request = change.request

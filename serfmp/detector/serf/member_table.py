@@ -1,14 +1,16 @@
-"""Members as users see them, with a status that follows from SWIM and intents.
+"""Maintains the member list that users see, including each member's status.
 
 See docs/internals/protocol/serf.md, Node joined.
 
-SWIM reports who is alive, and intents whether a node meant to go. An intent counts only if its Lamport time is above
-the member's last one. A node that announced its own death has left, even if its leave intent is missing or late.
+The status has two sources: SWIM reports which nodes are alive, and messages called *intents* announce a deliberate join
+or leave. An intent counts only if its Lamport time is above that of the member's previous intent. A node that announced
+its own death has left, even if its leave intent is missing or late.
 
-A member is pruned only when it is gone. If a prune arrives for a member that still runs, it is pruned when it goes, and
-not at all if it refutes the leave. Pruned names are remembered, so that the same intent is not handled as new again.
+A leave intent can ask to *prune* a member, that is, to erase it from the list. A running member is pruned only after it
+stops, and not at all if it refutes the leave. Pruned names are remembered, so that duplicates of the intent are
+ignored.
 
-Replicas get each changed row before the event about it.
+Other processes receive a member's new state before the event that reports the change.
 """
 
 from __future__ import annotations
@@ -33,14 +35,17 @@ from serfmp.wire.address import to_text
 from serfmp.wire.tags import decode_tags
 
 FORGOTTEN_PART: Final = 128
-"""A full table evicts about `node_limit / FORGOTTEN_PART` members per batch, because each scan takes milliseconds."""
+"""A full member table evicts about `node_limit / FORGOTTEN_PART` failed or departed members at a time.
+
+Evictions are batched because searching the table for candidates takes milliseconds.
+"""
 
 
 class RecentIntents:
-    """The latest intent about each node that is not a member, kept for `recent_intent_timeout`.
+    """Remembers the latest join or leave message about each unknown node, for `recent_intent_timeout`.
 
-    At most `intent_limit` are kept. Beyond that, a new intent replaces the oldest, but is not broadcast: otherwise it
-    would be broadcast again each time after it was dropped.
+    Beyond `intent_limit`, new messages evict the oldest and are not rebroadcast. Otherwise evicted messages would look
+    new again and circulate forever.
     """
 
     def __init__(self, context: Context, saved: dict[str, SavedIntent]) -> None:
@@ -56,7 +61,7 @@ class RecentIntents:
         return self._intents.get(node)
 
     def is_leaving(self, node: str) -> bool:
-        """Return whether the buffered intent about a node is a leave intent."""
+        """Return whether the latest message remembered about `node` announced its leave."""
         return node in self._intents and self._intents[node].leaving
 
     def upsert(self, node: str, leaving: bool, ltime: int) -> bool:
@@ -100,8 +105,8 @@ class Members:
     ) -> None:
         """Create the table.
 
-        `refute()` refutes a leave intent about the local node; it returns False if the node really leaves.
-        `broadcast_prune(name)` lets all nodes prune a member, and returns the Lamport time of the intent.
+        `refute()` refutes a leave intent about the local node; it returns False if the node is in fact leaving.
+        `broadcast_prune(name)` tells all nodes to remove a member, and returns the Lamport time of the intent.
         """
         self._context = context
         self._clock = clock
@@ -114,7 +119,7 @@ class Members:
         self._own = context.config.node
         self._rows = saved.member
         self.records = saved.record
-        """The service records, by member (`serfmp.services.detector.exchange`)."""
+        """Each member's encoded list of service instances, by name."""
         self.intents = RecentIntents(context, saved.intent)
         self.counts = dict.fromkeys(MemberStatus, 0)
         """Number of members by status."""
@@ -128,23 +133,23 @@ class Members:
         self.on_gone: list[Callable[[SerfMember], None]] = []
         """Called with each member that has failed or left."""
         self.on_remove: list[Callable[[SerfMember], None]] = []
-        """Called with each row that is removed."""
+        """Called with each member removed from this table."""
         self.on_unlisted_leave: list[Callable[[str], None]] = []
-        """Called with the name of a node that is not a member, when an intent says that it has left."""
+        """Callbacks that get a node's name when a leave message arrives for a node missing from the member table."""
         self.on_change: list[Callable[[str], None]] = []
         """Called with the name of a member after it joins, changes, fails, leaves or is removed.
 
         Not called for changes between alive and leaving.
         """
         self.changed: dict[str, None] = {}
-        """Names of rows that changed in this batch."""
+        """Names of the members changed since the last `Core.take_output`."""
 
     def __iter__(self) -> Iterator[SerfMember]:
         """Iterate over all rows, in the order in which they were added."""
         return iter(self._rows.values())
 
     def size(self) -> int:
-        """Return the number of members of any status, on which the retransmit limits of Serf's queues depend."""
+        """Return the number of members, including failed and departed ones."""
         return len(self._rows)
 
     def get(self, name: str) -> SerfMember | None:
@@ -156,9 +161,9 @@ class Members:
         return row.view(self.records.get(row.name, b""))
 
     def set_record(self, name: str, record: bytes) -> None:
-        """Replace a member's service record, or remove it if `record` is empty.
+        """Store a member's encoded list of service instances. An empty `record` deletes the list.
 
-        No event is published, because the accompanying tag change already caused one.
+        No event is published: members announce a new list by changing a tag, which already causes one.
         """
         self._context.changes["record", name] = record or None
         self.records.pop(name, None)
@@ -331,12 +336,10 @@ class Members:
         return True
 
     def merge_left(self, ltime: int, node: str) -> None:
-        """Merge a node that a push/pull lists as left, with its status time.
+        """Apply a peer's report that `node` left at Lamport time `ltime`.
 
-        Serf applies a leave with the next Lamport time to every such row. That lets the times of members that left grow
-        without bound, and shows a member that came back as leaving forever if one node has missed its return. Here
-        `ltime` is incremented only if it equals the known time, and only to mark a failed member as left or to make
-        the local node refute.
+        The report wins a tie with the stored time only if `node` has failed, or is the local node, which must refute
+        it. Serf instead increments `ltime` on every merge, which can show a rejoined member as leaving forever.
         """
         row = self._rows.get(node)
         same_counts = node == self._own or (row is not None and row.status is MemberStatus.FAILED)
@@ -347,7 +350,7 @@ class Members:
     # --- removing -----------------------------------------------------------------------------------------------------
 
     def prune_when_gone(self, name: str) -> None:
-        """Prune a leaving member when it is gone, unless it refutes the leave before."""
+        """Erase a leaving member cluster-wide once it stops, unless it announces that it is staying."""
         row = self._rows.get(name)
         if row is not None and row.status is MemberStatus.LEAVING and name != self._own:
             row.prune = Prune.BROADCAST
@@ -364,13 +367,13 @@ class Members:
         self._remove(row, f"EventMemberReap: {row.name}")
 
     def node_evicted(self, node: NodeRow) -> None:
-        """Remove a member that SWIM dropped to make room for a real one."""
+        """Remove an unverified member that SWIM evicted in favor of a node that answered a ping."""
         row = self._rows.get(node.name)
         if row is not None:
             self.reap(row)
 
     def _make_room(self) -> None:
-        """Remove members that are gone: first those that never answered, then those that have been gone for longest."""
+        """Evict a batch of failed or departed members, oldest first, preferring those that never answered a ping."""
         gone = [row for row in self._rows.values() if not row.is_there]
         count = self._context.config.node_limit // FORGOTTEN_PART + 1
         for row in nsmallest(count, gone, key=lambda row: (row.answered, row.left_at)):
@@ -378,7 +381,7 @@ class Members:
             self.reap(row)
 
     def _remove(self, row: SerfMember, text: str = "") -> None:
-        """Remove a member and log `text`, which defaults to the message for a prune."""
+        """Remove a member from the table. `text` overrides the default log message."""
         _notify(self.on_remove, row)
         del self._rows[row.name]
         self._pruned.pop(row.name, None)

@@ -66,7 +66,7 @@ class Outbox:
         )
 
     def change_handlers(self, handlers: Mapping[str, Sequence[Body]]) -> None:
-        """Publish the new handlers, given by worker name. For a new worker, this is its first event."""
+        """Publish a `HandlersChanged` event. `handlers` maps each worker's name to its new handlers."""
         for worker in handlers:
             if worker not in self.acknowledged:
                 self.subscribe(worker, self.sequence)
@@ -88,10 +88,10 @@ class Outbox:
             self._overflowing = True
 
     def subscribe(self, consumer: str, after: int) -> int:
-        """Keep events for this consumer from now on. Return the sequence number of its last acknowledged event.
+        """Start keeping events for `consumer`, which already has those up to sequence number `after`.
 
-        The result is `after`, unless the consumer acknowledged more before it restarted. A new consumer that passes -1
-        starts after the latest event.
+        Return the sequence number of its last acknowledged event, which can exceed `after` if the consumer restarted. A
+        new consumer can pass -1 to receive only future events.
         """
         if consumer not in self.acknowledged:
             self.acknowledged[consumer] = -1
@@ -116,7 +116,7 @@ class Outbox:
         self._context.changes["event", self._events.popleft().sequence] = None
 
     def mark_saved(self) -> None:
-        """Release all events so far to consumers. They must be written to the journal before anything else happens."""
+        """Make all pending events available to consumers. The caller must immediately write them to the journal."""
         self._last_saved = self.sequence
 
     def after(self, sequence: int) -> Iterator[Event | HandlersChanged]:

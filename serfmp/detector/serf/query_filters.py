@@ -1,11 +1,11 @@
 """Whether the filters of a query match the local node.
 
-All filters must match. A node filter holds exact names. A tag filter holds an RE2 expression, which is searched
-anywhere in the tag's value; a missing tag has an empty value. A filter that cannot be read or compiled matches no node.
+All filters must match. A node filter holds exact names. A tag filter holds an RE2 regex that may match anywhere in the
+tag's value; a missing tag has an empty value. A filter that cannot be read or compiled matches no node.
 
 RE2 needs linear time, but the sender controls the constant factor: 1 KiB of Unicode classes takes 25 ms to compile. So
-the time for expressions is limited. It is estimated, not measured: otherwise a query could match on an idle host and
-not on a busy one.
+regexes have a CPU budget. Their cost is estimated rather than measured, so that results do not depend on the host's
+load.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from serfmp.text.filters import Filter, FilterError, LibraryError, free_unused
 from serfmp.wire.serf_messages import NodeFilter, decode_filter
 
 FILTERS: Final = 64
-"""Maximum number of filters of a query. A query with more matches no node."""
+"""Maximum number of filters in a query. A query that exceeds this limit does not match any node."""
 
 EXPRESSION_MEMORY: Final = 512 * 1024
 """Maximum size of a compiled expression, in bytes. An expression that needs more does not match."""
 
 EXPRESSIONS: Final[Annotated[int, Bound("the oldest is freed", memory="it * EXPRESSION_MEMORY")]] = 64
-"""Maximum number of regular expressions of query filters that are cached."""
+"""Maximum number of compiled regular expressions in the cache for query filters."""
 
 TIME_SHARE: Final = 0.1
-"""Budget for tag filter regexes, in seconds per second.
+"""Fraction of each second that may be spent on tag filter regexes.
 
-Once it is spent, no tag filter matches until the next second.
+Beyond that, no tag filter matches until the next second.
 """
 
 _COMPILE_S: Final = 2e-6
@@ -41,10 +41,10 @@ _SEARCH_S: Final = 5e-9
 """Estimated regex search time in seconds, per input byte and RE2 program instruction."""
 
 _REFUSE_S: Final = 5e-3
-"""Estimated fixed cost in seconds of an expression that RE2 rejects."""
+"""Estimated seconds spent trying to compile a regex that RE2 rejects."""
 
 _REFUSE_BYTE_S: Final = 3e-5
-"""Estimated additional cost in seconds per byte of an expression that RE2 rejects."""
+"""Estimated seconds per pattern byte that an invalid regex costs, on top of `_REFUSE_S`."""
 
 
 class _Expression(NamedTuple):
@@ -59,7 +59,7 @@ class QueryFilters:
         self._context = context
         self._expressions: dict[str, _Expression] = {}
         self._second = context.now
-        """Start of the second for which `_spent` counts."""
+        """Start of the current one-second window for limiting the CPU time spent on filter regexes."""
         self._spent = 0.0
         """Estimated seconds spent on filter regexes in the current one-second window."""
 

@@ -1,20 +1,19 @@
 """Handles queries that arrive, and responds to them (docs/internals/protocol/serf.md, Receiving, Responding, Relay).
 
-A query is identified by Lamport time and ID, and handled once. It is gossiped on byte for byte until its deadline,
-unless it says otherwise, or would crash agents of Serf: with an empty filter, or as a key query without a payload. Its
-filters decide who responds, not who passes it on. Internal queries, whose names begin with `_serf_`, go to `handlers`;
-all others are published.
+A query is identified by Lamport time and ID, and handled once. It is rebroadcast unchanged, unless it has the
+`NO_BROADCAST` flag or would crash Serf agents (see `crashes_peers`). Its filters decide who responds, not who passes it
+on. The detector answers internal (`_serf_`) queries itself, and passes the rest to user handlers and RPC clients.
 
-A query is answered at most once, and not after its deadline on this node's clock. When the direct response was sent,
-the query counts as answered, even if a relayed copy fails. The number of queries that can be answered is limited; the
-oldest are dropped first.
+A query is answered at most once, and not after its deadline on this node's clock. It counts as answered once the direct
+response is sent. Only a limited number of queries can await a response; the oldest are dropped first.
 
-Copies go through live members that can relay, never through the node that asked or the local one. For other nodes,
-this node relays only to members. Both count towards a limit per second, because one query can request 510 copies.
+A query can ask for extra copies of each response to be relayed through other live members. When this node acts as a
+relay, it forwards a response only if the destination is a known member. Relaying is rate-limited, because one query can
+request hundreds of copies.
 
-A sender can ask for *outcomes*. Every selected node then sends exactly one: a response, or a report with a code from
-`serfmp.model.query_outcomes`. Against packet loss, the node repeats its outcome. The sender never repeats the query,
-because a node that has restarted would run its handler again.
+A sender can ask for *outcomes*. Every selected node then sends exactly one final result: a response, or a status code
+from `serfmp.model.query_outcomes`. The node repeats its outcome in case packets are lost. The sender never repeats the
+query, because a node that has restarted would run its handler again.
 """
 
 from __future__ import annotations
@@ -47,9 +46,9 @@ from serfmp.wire.serf_messages import INTERNAL, PING, QueryMessage, QueryRespons
 ACK: Final = 1
 """Flag bit. On a query it requests acks; on a response it marks an ack."""
 NO_BROADCAST: Final = 2
-"""Flag of a query that must not be gossiped on."""
+"""Query flag that tells receivers not to rebroadcast the query."""
 FAILURES: Final = 64
-"""Flag bit. On a query it requests reports of handler failures; on a response it marks one. Serf ignores it."""
+"""Flag with which a query requests reports of handler failures. The reports carry it too. Serf ignores it."""
 OUTCOMES: Final = 128
 """Flag bit.
 
@@ -57,22 +56,25 @@ On a query it requests a final result (outcome) from every selected node. On an 
 payload starts with a status code.
 """
 REPEATS: Final = (0.4, 1.5, 4.0)
-"""Maximum delay in seconds for each retransmission of an outcome. The delays are randomized to avoid bursts."""
+"""When to resend this node's final result for a query, in seconds after the first transmission.
+
+Each delay is randomly shortened to avoid bursts.
+"""
 RPC_TIMEOUT: Final = 5.0
-"""Seconds for the rpc process to say who can respond to a query."""
+"""Timeout in seconds for asking the rpc process which handlers or clients can answer a query."""
 KEY_QUERIES: Final = frozenset(INTERNAL + name for name in ("install-key", "use-key", "remove-key", "list-keys"))
-"""Queries that crash agents of Serf if their payload is empty."""
+"""Names of the keyring queries. Sending one without a payload crashes Serf agents."""
 EXPIRY_POLL: Final = 1.0
 """Seconds between removals of expired queries from the gossip queue. Without peers, the queue would keep them."""
 RELAY_PROTOCOL: Final = 5
-"""Lowest gossip protocol of nodes that can relay."""
+"""Minimum gossip protocol version needed to relay query responses."""
 
 Respond = Callable[[bytes], None]
 """Sends the response to an internal query. Raises `UserError` if this fails."""
 
 
 def crashes_peers(query: QueryMessage) -> bool:
-    """Return whether a query would crash agents of Serf."""
+    """Return whether a query would crash HashiCorp Serf."""
     return not all(query.filters) or (query.name in KEY_QUERIES and not query.payload)
 
 
@@ -115,14 +117,14 @@ class ReceivedQueries:
         self._relayed = 0
         self._relayed_since = 0.0
         self.handlers: dict[str, Callable[[QueryMessage, Respond], None]] = {"ping": lambda _query, _respond: None}
-        """Handlers of internal queries, by name without prefix. They may respond later, until the deadline."""
+        """Handlers of internal queries, by name without `_serf_`. They may respond until the query's deadline."""
         self.collect: Callable[[QueryResponse], None] = lambda _response: None
-        """Handles responses to queries of the local node."""
+        """Called with each response to a query that this node sent."""
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def receive(self, query: QueryMessage, encoded: bytes) -> bool:
-        """Handle a query of any node; `encoded` is the received message. Return whether it is new."""
+        """Handle a local or remote query, whose raw bytes are `encoded`. Return whether the query is new."""
         context = self._context
         if not self.ring.add(KnownQuery(query.ltime, query.id), query.name):
             return False
@@ -149,11 +151,11 @@ class ReceivedQueries:
         return context.profile.gossip_interval * context.config.query_timeout_mult * digits
 
     def can_gossip(self, encoded: bytes) -> bool:
-        """Return whether a query fits into a packet. Otherwise it reaches no other node."""
+        """Return whether a query fits in a UDP packet, as gossip requires."""
         return self._gossip.fits(encode(User(encoded)))
 
     def broadcast(self, key: tuple[int, int], encoded: bytes, deadline: float) -> None:
-        """Gossip the query with this Lamport time and ID until its deadline."""
+        """Gossip the query with this Lamport time and ID, until the retransmit limit or shortly after `deadline`."""
         name = f"{key[0]}.{key[1]}"
         self._deadlines[name] = deadline
         message, sender = encode(User(encoded)), self._context.sender
@@ -276,9 +278,10 @@ class ReceivedQueries:
         self._context.send_by_stream((to_text(query.address), query.port), encode_serf(response), ended)
 
     def report_failure(self, ltime: int, query_id: int, reason: bytes) -> None:
-        """Report to a query's sender why no handler could respond, if it asked for failure reports.
+        """Tell a query's sender why no handler could respond, provided that the query requests failure reports.
 
-        A response may still follow, unless the sender asked for a single final result (outcome) per node.
+        This node may still respond later, unless the query has the `OUTCOMES` flag, which allows only one result per
+        node.
         """
         query = self._open.get((ltime, query_id))
         if query is None or query.answered or not query.failures or self._context.now > query.deadline:
@@ -337,7 +340,7 @@ class ReceivedQueries:
             self._conclude(query, encode_report(Code.NO_HANDLER))
 
     def _conclude_without_client(self, query: OpenQuery, report: bytes, found: Responders | None) -> None:
-        """Send `report`, the catch-all handlers' result, as final, unless an RPC client may still respond."""
+        """Send a catch-all handler's `report` as this node's final result, unless an RPC client may still respond."""
         if found is None or not found.has_client:
             self._conclude(query, report)
 
@@ -356,7 +359,7 @@ class ReceivedQueries:
     # --- relaying -----------------------------------------------------------------------------------------------------
 
     def _choose_helpers(self, query: OpenQuery) -> list[SerfMember]:
-        """Return the members that shall relay a response."""
+        """Choose random live members to relay a response."""
         factor = query.relay_factor
         if not factor or self._members.size() < factor + 1 or not self._may_relay(factor):
             return []

@@ -1,7 +1,8 @@
-"""Rejoins the members in the snapshot. See docs/internals/protocol/serf.md, Auto-rejoin after restart.
+"""Rejoins the cluster after a restart, by contacting the members listed in the snapshot file.
 
-Each member is tried once, until one answers to its name: its address may now belong to another cluster. `Search` looks
-for the others.
+Each member is tried once, until a join succeeds. The peer must confirm its name, because the address may now belong to
+another cluster. `Search` keeps looking for missing members. See docs/internals/protocol/serf.md, Auto-rejoin after
+restart.
 """
 
 from __future__ import annotations
@@ -17,10 +18,10 @@ from serfmp.model.members import Lifecycle
 from serfmp.wire.join_address import parse_join_address
 
 AT_ONCE: Final = 3
-"""Number of members of the snapshot that are tried at the same time."""
+"""Number of previously known members that a restarted agent contacts concurrently to rejoin its cluster."""
 
 OLDEST: Final = 64
-"""Number of members at the start of the snapshot that are tried first. Later entries may be forged members."""
+"""On restart, this many of the longest-known members are contacted first, since newer ones could be forged."""
 
 
 class Rejoining:

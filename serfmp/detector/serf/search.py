@@ -1,22 +1,22 @@
-"""The search for lost members and for seeds. See docs/concepts/partitions.md.
+"""Reconnects to unreachable members and seeds, so that partitions heal. See docs/concepts/partitions.md.
 
-A seed that is not a member is joined as soon as it answers. Any other address proves nothing, because another cluster
-may have it now: the node there must prove that it is a lost member. A member that has left stays out, unless it shows
-that it wants this cluster.
+A seed that is not a member is joined as soon as it answers. Any other address may have been reused by another cluster,
+so the node there is identified first. A member that left is rejoined only if its seeds or its live peers show that it
+still belongs to this cluster.
 
 The search runs on two schedules:
 
-* *Rounds* begin with the agent, and again when a seed or the last other member is gone. A round visits the missing
-  seeds. For `EAGER_PERIODS`, or while the node is alone, it also visits the last known addresses of some members. The
-  members of a cluster share this work.
-* Apart from that, one failed member is tried in each `reconnect_interval`, as by Serf, and one lost member that is not
-  listed in each `heal_interval`: the halves of a long partition have forgotten each other.
+* *Rounds* start when the agent starts, and again when a seed or the last peer fails or leaves. Each round contacts the
+  missing seeds. For the first `EAGER_PERIODS` probe periods, or while the node is alone, a round also tries the last
+  known addresses of some members. The members of a cluster share this work.
+* Every `reconnect_interval`, one failed member is contacted, as in Serf. Every `heal_interval`, the node contacts one
+  member already dropped from the member list, because the sides of a long partition forget each other.
 
-A visit uses TCP, because an ack by UDP may carry the gossip of another cluster. It begins with a *knock*, a ping with a
-short timeout, so that an address that drops packets is tried again soon. Unless it is a seed, the node's state is then
-read without sending ours, for `_belongs`.
+Each attempt uses TCP, because a UDP ack may carry another cluster's gossip. In a round, an attempt begins with a
+*knock*, a ping with a short timeout, so that an address that drops packets is retried soon. Unless the peer is a seed,
+its state is then read without sending ours, to check that it belongs to this cluster.
 
-A lone node also exchanges state with a member that pings it: that member has not noticed its restart.
+A lone node also exchanges state with any member that pings it, since that member has not noticed the node's restart.
 """
 
 from __future__ import annotations
@@ -46,27 +46,34 @@ from serfmp.wire.serf_state import read_push_pull_state
 from serfmp.wire.snapshot import SnapshotState
 
 SEARCH_PERIOD: Final = 7 * 86400.0
-"""Seconds for which lost members are tried. Seeds are tried for as long as they are configured."""
+"""Seconds to keep contacting nodes that are no longer in the member list. Seeds are retried forever."""
 EAGER_PERIODS: Final = 300
-"""Length of the search's initial fast phase, in probe periods. Its rounds are at most `SHORT_PAUSE` apart."""
+"""Number of probe periods for which the search for missing peers runs at its initial, fast rate (see `SHORT_PAUSE`)."""
 FIRST_PAUSE: Final = 0.25
 SHORT_PAUSE: Final = 2.0
-"""The initial and maximum pause between search rounds during `EAGER_PERIODS`, in probe periods."""
-LONG_PAUSE: Final = 10.0
-"""Seconds between search rounds after the initial fast phase (`EAGER_PERIODS`).
+"""Maximum pause between searches for missing peers during the initial fast phase, in probe periods.
 
-It must be short: a rebuilt seed waits only `NEW_TIME` seconds to be found, and all members may skip a round by chance.
+The pause starts at `FIRST_PAUSE` and grows to this value.
+"""
+LONG_PAUSE: Final = 10.0
+"""Seconds between attempts to reach missing peers after the initial fast phase.
+
+Attempts are randomly skipped, so several must fit into `NEW_TIME`, after which a reinstalled seed host assumes that it
+is alone.
 """
 KNOCK_PERIODS: Final = 2
-"""Timeout of the initial TCP ping (knock), in probe periods. Linux retransmits a SYN after 1 s, then after 3 s."""
+"""Timeout, in probe periods, of the TCP ping that precedes a reconnect.
+
+The timeout allows for one lost SYN, which Linux resends after 1 s. The next resend would come only after 3 s.
+"""
 LINGER_PERIODS: Final = 5
-"""Probe periods after its leave in which a member may still send pings."""
+"""A departed member's pings trigger no reconnect for this many probe periods."""
 SEARCHERS: Final = 3
-"""Average number of cluster members that carry out each search round."""
+"""Average number of members that take part in each search for missing peers."""
 VISITED_PER_ROUND: Final = 4
-"""Maximum number of member addresses tried per search round, and of addresses tried per seed."""
+"""Maximum number of missing members contacted per search round. Each seed's addresses have the same limit."""
 PLACES_LIMIT: Final[Annotated[int, Bound("the oldest is forgotten", "serfmp.seeds.forgotten")]] = 64
-"""Maximum number of addresses of reaped members that are tried again."""
+"""Maximum number of failed members that the agent keeps trying to reach after dropping them from the member list."""
 
 
 class Search:
@@ -79,13 +86,13 @@ class Search:
         self._serf = serf
         self.seeds = Seeds(context, serf)
         self._places = saved.place
-        """The last known locations of members that are searched for but not in the member table, by name."""
+        """The last known addresses of nodes that are missing from the member table but still worth contacting."""
         self._aliases: set[Endpoint] = set()
         """Seed endpoints that reach the local node or a member under an address other than its advertised one."""
         self._silent: set[Endpoint] = set()
         """Endpoints of seeds that did not answer the last TCP ping."""
         self._busy: set[Endpoint | str] = set()
-        """Endpoints that are being visited, and seeds that are being looked up."""
+        """Addresses currently being contacted, and seeds currently being resolved."""
         self._began = context.now
         self._timer = NO_TIMER
         swim.joiner.on_end = self.seeds.note_join
@@ -105,7 +112,10 @@ class Search:
     # --- places -------------------------------------------------------------------------------------------------------
 
     def _add_places(self, addresses: Mapping[str, str], fate: Fate) -> None:
-        """Add a snapshot's members to the addresses to search. Skip invalid addresses, which `Rejoining` logs."""
+        """Remember the addresses from the snapshot file for later reconnect attempts.
+
+        Invalid addresses are skipped silently, because `Rejoining` logs them.
+        """
         config = self._context.config
         for name, address in addresses.items():
             try:
@@ -122,18 +132,19 @@ class Search:
             self._places[name] = place
 
     def _forget(self, name: str) -> None:
-        """Forget a member's saved location.
+        """Forget a member's last known address.
 
-        Unless it is in the member table, also drop it from the snapshot, or each restart would search again.
+        A node that is missing from the member table is also removed from the snapshot, so that the agent does not try
+        to reconnect after a restart.
         """
         if name in self._places and self._serf.members.get(name) is None:
             self._context.changes["member", name] = None
         self._set_place(name, None)
 
     def _note_removal(self, row: SerfMember) -> None:
-        """Keep searching for a failed member after it is reaped.
+        """Remember a failed member's address when removing it, in order to reconnect later.
 
-        One that never answered may be forged, so it is added only if there is room.
+        Once `PLACES_LIMIT` is reached, members that never answered a ping are skipped: they may be forged.
         """
         self._set_place(row.name, None)
         is_full = len(self._places) >= PLACES_LIMIT
@@ -144,7 +155,7 @@ class Search:
             self._set_place(row.name, _place(row))
 
     def _find_unlisted(self) -> list[Place]:
-        """Return the locations to search, after dropping expired ones and those of members back in the table."""
+        """Return the last known addresses of nodes missing from the member table, discarding outdated entries."""
         members, oldest = self._serf.members, self._context.now - SEARCH_PERIOD
         for name, place in list(self._places.items()):
             is_old = place.seen_at < oldest
@@ -155,11 +166,11 @@ class Search:
         return list(self._places.values())
 
     def find_lost(self) -> list[str]:
-        """Return the names of the lost members that are not in the member table."""
+        """Return the names of unreachable nodes that never announced a leave and are missing from the member table."""
         return [place.name for place in self._find_unlisted() if place.fate is Fate.LOST]
 
     def _find_present(self) -> set[Endpoint]:
-        """Return the endpoints that need no search: those of the local node, live members, and their aliases."""
+        """Return all known addresses of the local node and of live members."""
         own = to_text(self._context.config.address), self._context.config.port
         return {own, *self._aliases, *(_endpoint(row) for row in self._serf.members if row.is_there)}
 
@@ -171,9 +182,9 @@ class Search:
     # --- the slow pace ------------------------------------------------------------------------------------------------
 
     def _try_failed(self) -> None:
-        """Try to reconnect to one failed member.
+        """Try to reconnect to a random failed member.
 
-        Peers try too, so the fewer have failed, the more often this is skipped.
+        Attempts are randomly skipped, because all live members share this work.
         """
         members, context = self._serf.members, self._context
         failed = [row for row in members if row.status is MemberStatus.FAILED]
@@ -236,7 +247,7 @@ class Search:
     # --- visits -------------------------------------------------------------------------------------------------------
 
     def _visit_seed(self, seed: str) -> None:
-        """Look up a seed, and visit its addresses at which no member is present."""
+        """Resolve a seed and try to join the resulting addresses, skipping those of live members."""
 
         def visit(endpoints: list[Endpoint], error: str) -> None:
             self._busy.discard(seed)
@@ -307,9 +318,10 @@ class Search:
             self._busy.discard(endpoint)
 
     def _belongs(self, endpoint: Endpoint, alive: Mapping[Endpoint, str], their_seeds: set[str]) -> bool:
-        """Return whether a node with these live members and seeds belongs to this cluster.
+        """Return whether the node at `endpoint` belongs to this cluster, judging by its live members and its seeds.
 
-        Name and address of a member that left are not enough: it may have been started alone, or in another cluster.
+        Having a single member in common is not enough if that member left this cluster, because it may now run
+        standalone or elsewhere.
         """
         if not their_seeds.isdisjoint(map(shared_form, self.seeds.endpoints)):
             return True
@@ -346,7 +358,7 @@ class Search:
     # --- pings --------------------------------------------------------------------------------------------------------
 
     def _handle_ping(self, name: str, endpoint: Endpoint) -> None:
-        """Exchange state with a member that has probed the local node by name, if the node is alone."""
+        """Rejoin the cluster through the sender of a ping, if the local node has no live peers."""
         context, members = self._context, self._serf.members
         period, row = context.profile.probe_interval, members.get(name)
         if members.others_alive() or self._serf.lifecycle is not Lifecycle.ALIVE or endpoint in self._busy:

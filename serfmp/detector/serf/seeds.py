@@ -1,7 +1,7 @@
-"""The configured seeds: their addresses, and whether and why joining them has failed.
+"""Tracks the addresses of the configured seeds, and any errors from joining them.
 
-A node has joined when it has exchanged state with another one, or when every seed has answered. If it is still alone
-then, it is its own only seed.
+A node counts as joined once it has exchanged state with another node, or once every seed has answered. The second rule
+covers a node whose only seed is itself.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ class Seeds:
         return "" if self._serf.has_joined else visible("; ".join(self._errors.values()))[:ERROR_LIMIT]
 
     def stats(self) -> dict[str, str]:
-        """Return the non-empty seed fields for `serfmp info`.
+        """Return the last join error and the results of `exec:` seeds for `serfmp info`, omitting empty fields.
 
-        `serfmp doctor` reads them instead of running seed commands.
+        `serfmp doctor` reads these fields so that it need not run the seed commands itself.
         """
         printed = [found for seed, endpoints in self.endpoints.items() if is_command(seed) for found in endpoints]
         fields = {

@@ -1,18 +1,17 @@
 """Sends queries of the local node, and collects the responses (docs/internals/protocol/serf.md, Sending, Collecting).
 
 Everything is checked before anything changes: a query that is too large uses up no Lamport time. A running query is
-identified by Lamport time and ID, and runs until its timeout.
+identified by Lamport time and ID, and ends at its timeout or earlier.
 
-Each node counts once as an ack and once as a response, whichever way it arrived. Any host can respond in the name of a
-member. So a response that is not from the member's own address, such as a relayed one, does not replace a different one
-from there.
+Each node's ack and response are counted once, whether they arrive directly or through a relay. Any host can impersonate
+a member, so a response from the member's own address takes precedence over responses from other addresses, including
+relayed ones.
 
-A *direct* query is one packet to each of its nodes, and costs the other members nothing. It has the latest Lamport time
-again. With a new time it would advance only some clocks, and these nodes would in the end drop the others' queries as
-too old. A node that has restarted since that time drops it, so a client must fall back on gossip.
+A *direct* query is sent straight to its targets instead of being gossiped. It reuses the latest Lamport time. Otherwise
+the targets' clocks would run ahead, and other queries would look too old. However, a target that restarted after that
+Lamport time was issued ignores the query, so clients must fall back on gossip.
 
-Queries of clients are journaled and continue after a restart of the detector. Queries of the core end with it, and the
-part that sent them sends them again.
+RPC clients' queries survive a detector restart, but internal queries must be sent again.
 """
 
 from __future__ import annotations
@@ -60,7 +59,10 @@ class SentQuery(msgspec.Struct):
     acks: set[str] = msgspec.field(default_factory=set)
     failures: set[str] = msgspec.field(default_factory=set)
     responses: dict[str, int | None] = msgspec.field(default_factory=dict)
-    """Deduplication state by responding node: None if it used its own address, otherwise its response's hash."""
+    """Maps each node's name to a hash of its response, for deduplication.
+
+    None means that the node responded from its own address, so further responses are dropped.
+    """
 
 
 class SentQueries:
@@ -80,7 +82,11 @@ class SentQueries:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def begin(self, request: QueryRequest, receiver: RequestId | Report) -> QueryKey:
-        """Send a query. A client gets its `Answer` before the first result. Raise `UserError` before any change."""
+        """Send a query, or raise `UserError` without side effects if it is invalid or exceeds a limit.
+
+        If `receiver` is a client request, the client is told that the query has started before it gets any node's
+        response.
+        """
         context, config, clock = self._context, self._context.config, self._received.clock
         if config.serf_protocol < QUERY_PROTOCOL:
             raise UserError("Feature not supported")
@@ -131,19 +137,22 @@ class SentQueries:
         return key
 
     def _end_settled(self) -> None:
-        """Make room for a new query by ending the oldest one that has a final result from every node that replied."""
+        """Make room for a new query by ending the oldest one that looks complete.
+
+        A query looks complete once it has at least one final result, and one from every node that sent an ack.
+        """
         for key, query in self._running.items():
             if query.wants_outcomes and (ended := query.failures.union(query.responses)) and query.acks <= ended:
                 self.end(key)
                 return
 
     def resend(self, key: QueryKey, nodes: Collection[str]) -> None:
-        """Send a running query to these members again. Those that have it already ignore it."""
+        """Resend a running query to `nodes`. Receivers ignore duplicates."""
         for member in filter(None, map(self._members.get, nodes)):
             self._context.send((to_text(member.address), member.port), encode(User(self._running[key].message)))
 
     def _find_destinations(self, nodes: Collection[str]) -> list[Endpoint] | None:
-        """Return the addresses for a direct query to these nodes, without our own. None: the query needs gossip."""
+        """Return the addresses of the remote `nodes`, or None if the query cannot be sent to them directly."""
         if not nodes or not self._received.ring.has_room(self._received.clock.time - 1):
             return None
         destinations = []
@@ -156,7 +165,7 @@ class SentQueries:
         return destinations
 
     def default_timeout(self) -> float:
-        """Return the seconds for which a query without a timeout runs."""
+        """Return the default query timeout in seconds."""
         return self._received.default_timeout()
 
     def _add(self, key: QueryKey, receiver: RequestId | Report, deadline: float, message: bytes) -> None:
@@ -164,7 +173,7 @@ class SentQueries:
         self._running[key] = SentQuery(receiver, deadline, timer, message)
 
     def answer(self, client: RequestId) -> bool:
-        """Answer a client's query request if its query is running. Return False if it is not."""
+        """Send a client its query's Lamport time, ID and remaining seconds. Return False if the query has ended."""
         for (ltime, query_id), query in self._running.items():
             if query.receiver == client:
                 seconds = query.deadline - self._context.now

@@ -1,10 +1,10 @@
-"""Passes failed members on in exchanges of state, so that an agent that starts after a failure knows of it.
+"""Includes failed members in push/pulls, so that an agent learns of failures that happened before it started.
 
-SWIM lists a failed member for 30 s only, and a node ignores the death of a member that it never knew. Each member is
-sent with the age of its failure, so all nodes reap it at about the same time. A member that a node has pruned or
-reaped is not accepted again. No event is published, because the failure is not new.
+SWIM lists a failed member only briefly (30 s in the `lan` profile), and a node ignores the death of a member that it
+never knew. Each member is sent with the age of its failure, so all nodes reap it at about the same time. A member that
+a node has pruned or reaped is not accepted again. No event is published, because the failure is not new.
 
-Members that have left are passed on in the same way if a feature asks for that, with `shares_leave`.
+Members that have left are included too if a feature requests them through `shares_leave`.
 """
 
 from __future__ import annotations
@@ -24,17 +24,20 @@ from serfmp.wire.serf_state import FAILED_LIMIT, FailedMember, PushPullState
 
 
 class SharedFailures:
-    """Lists failed members for outgoing push/pulls, and merges those that peers list into the member table."""
+    """Exchanges lists of failed members during push/pulls, so that new nodes learn about earlier failures."""
 
     def __init__(self, context: Context, members: Members) -> None:
         self._context = context
         self._members = members
         self._filter = AliveFilter(context)
         self.shares_leave: Callable[[bytes], bool] = lambda _meta: False
-        """Returns whether a member with these encoded tags is passed on after it has left."""
+        """Given a departed member's encoded tags, returns whether push/pulls should still include that member."""
 
     def to_send(self) -> tuple[FailedMember, ...]:
-        """Return the most recently failed members for a push/pull, including left ones that `shares_leave` selects."""
+        """Return the most recently failed members, to send in a push/pull.
+
+        A plug-in can have departed members included too.
+        """
         counts = self._members.counts
         if not (counts[MemberStatus.FAILED] + counts[MemberStatus.LEFT] and self._context.departures.shared_failures):
             return ()
@@ -48,7 +51,7 @@ class SharedFailures:
         )
 
     def merge(self, remote: PushPullState) -> Iterator[int]:
-        """Add the failed members of a peer that are unknown here, in slices."""
+        """Add previously unknown members that a peer reports as failed, yielding after each entry."""
         context = self._context
         if not context.departures.shared_failures:
             return

@@ -1,7 +1,7 @@
-"""Logs the updates of members: a line for each, but only summaries during a storm.
+"""Logs changes to members' tags and addresses.
 
-A *storm* begins when a period has more than `PERIOD_LINES` updates, and ends with the first period that has no more
-than that. Joins, leaves and failures are always logged.
+While there are more than `PERIOD_LINES` changes per `PERIOD` seconds, only summaries are logged. Joins, leaves and
+failures are always logged.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ PERIOD_LINES: Final[Annotated[int, Bound("further ones are summarized, one line 
 """Maximum number of log lines about updates of members in 5 s."""
 
 NAMED_MEMBERS: Final = 50
-"""Maximum number of members listed in a summary."""
+"""Maximum number of names in a log line that summarizes member updates."""
 
 
 class UpdateLog:
@@ -29,10 +29,10 @@ class UpdateLog:
         self._context = context
         self._period_end = -math.inf
         self._updates = 0
-        """Number of updates in the current period."""
+        """Number of member updates seen in the current window of `PERIOD` seconds."""
         self._is_storm = False
         self._unlogged: set[str] = set()
-        """The members that the next summary is about."""
+        """Names of members whose updates are not logged yet."""
 
     def add(self, name: str) -> None:
         """Log the update of a member, now or in a summary."""

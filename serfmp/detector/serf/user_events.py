@@ -1,9 +1,9 @@
 """Sends user events, and receives each of them once (docs/internals/protocol/serf.md, User events).
 
-An event is identified by Lamport time, name and payload. The ring of known events is longer than Serf's, so a node that
-is briefly partitioned loses nothing; a push/pull carries as much as Serf's.
+An event is identified by Lamport time, name and payload. More events are remembered than in Serf, so a briefly
+partitioned node loses nothing. A push/pull still carries only as much history as in Serf.
 
-An event that arrives by gossip is sent on byte for byte. One from a push/pull is not sent on.
+Events received by gossip are rebroadcast unchanged. Events from a push/pull are not rebroadcast.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from serfmp.wire.serf_messages import UserEvent, encode_serf
 from serfmp.wire.serf_state import EventSlot
 
 OWN_REPEAT_PERIOD: Final = 10.0
-"""Age in seconds up to which own events are gossiped again after a restart of the detector or gossip process."""
+"""When the detector or gossip process restarts, this node rebroadcasts its own events up to this many seconds old."""
 OTHERS_REPEAT_PERIOD: Final = 1.0
-"""Maximum age in seconds of other nodes' events that are gossiped again after the detector or gossip restarts."""
+"""Like `OWN_REPEAT_PERIOD`, but for events received from other nodes."""
 
 
 class UserEvents:
@@ -82,7 +82,7 @@ class UserEvents:
             self._accept(UserEvent(slot.ltime, name, payload, coalesce=False), own=False)
 
     def _accept(self, event: UserEvent, own: bool) -> bool:
-        """Deliver an event if it is new. Return whether it is."""
+        """Deliver a user event locally and return True. Return False if it is a duplicate, too old or over a limit."""
         context = self._context
         if len(event.name) + len(event.payload) > USER_EVENT_SIZE_CAP:
             self.clock.witness(event.ltime)

@@ -1,12 +1,12 @@
 """Limits the number of unverified nodes in the node table, so that forged nodes cannot fill it.
 
-Without a key, any host that reaches the gossip port can invent nodes. Their entries look like those of real nodes, but
-they do not answer. In a large cluster most real nodes are unverified, too, until their first probe, which may be hours
-after the start. So up to `stranger_limit` unverified nodes are accepted; with a key, up to `node_limit`.
+Without encryption, any host that reaches the gossip port can invent nodes. Their entries look like those of real nodes,
+but they do not answer. In a large cluster most real nodes are unverified, too, until their first probe, which may be
+hours after the start. So up to `stranger_limit` unverified nodes are accepted; with encryption, up to `node_limit`.
 
-After that, a new node must answer a ping. It then replaces the unverified node that came last, so nodes that were known
-before the forged ones stay. At most `NEWCOMERS` reported nodes are pinged per second. Nodes that connect from their
-advertised address, and from another address, each have a separate quota, so a flood does not prevent joins.
+After that, a new node must answer a ping. It then replaces the newest unverified node, so nodes known before the forged
+ones stay. These pings are rate-limited (see `NEWCOMERS`). Nodes that connect to this agent themselves have their own
+limits, so a flood of forged gossip cannot block joins.
 """
 
 from __future__ import annotations
@@ -21,30 +21,36 @@ from serfmp.wire.address import to_text
 from serfmp.wire.messages import Alive
 
 INTERVAL: Final = 1.0
-"""Seconds between two counts of the unverified nodes. It is also the period to which `NEWCOMERS` applies."""
+"""Length in seconds of the window for rate-limiting pings to unknown nodes.
+
+It is also the minimum time between scans of the node table for free capacity.
+"""
 
 NEWCOMERS: Final = 64
-"""Maximum number of unknown nodes pinged per `INTERVAL`. Reported, joining and connected nodes each have this quota."""
+"""Maximum number of unanswered pings to unknown nodes per `INTERVAL`.
+
+Three groups are limited separately: nodes known only from gossip, peers connecting from their advertised address, and
+other newly joining peers (see `FEW_MEMBERS`).
+"""
 
 FEW_MEMBERS: Final = 4
-"""Maximum number of members that a peer may list and still count as a node that joins its first cluster.
+"""A peer that reports at most this many members is assumed to be joining for the first time.
 
-Such a node is pinged even if it connects from another address than it advertises: its host may have several addresses,
-or be behind NAT.
+It is considered for admission even if it connects from an unadvertised address, as happens behind NAT.
 """
 
 NEWCOMER_TIME: Final = 5.0
-"""Seconds that an unknown node has to answer its ping. The timeout is generous, because both hosts may be busy."""
+"""Timeout in seconds for pinging an unknown node. It is generous, because both hosts may be busy."""
 
 CONNECTED_TIME: Final = 30.0
-"""Seconds that an unknown node has to answer if it connected to this agent.
+"""Timeout in seconds for pinging an unknown node that connected to this agent.
 
 It is pinged up to five times, because packets may be lost and its next push/pull can be minutes away.
 """
 
 
 class Admission:
-    """Decides which unknown nodes the table accepts."""
+    """Decides which unknown nodes are added to the node table."""
 
     def __init__(self, context: Context, gossip: Gossip, membership: Membership) -> None:
         self._context = context
@@ -55,18 +61,21 @@ class Admission:
         config = context.config
         self._limit = config.node_limit if config.trusts_peers else min(config.stranger_limit, config.node_limit)
         self._room = 0
-        """Number of unverified nodes that the table still accepts: decremented per new node, recounted when used up."""
+        """How many more nodes may be added without first answering a ping. Recomputed when it reaches 0."""
         self._counted_at = -math.inf
         self._reported: dict[str, SentPing] = {}
-        """Unanswered pings to unknown nodes that other members reported, by name."""
+        """Pending pings to nodes known only from gossip, keyed by node name."""
         self._joining: dict[str, SentPing] = {}
-        """Unanswered pings to unknown nodes in the push/pull of a peer that lists few members, by name."""
+        """Unanswered pings to nodes that appear to be joining their first cluster, by name."""
         self._connected: dict[str, SentPing] = {}
         """Unanswered pings to unknown nodes that connected from their advertised address, by name."""
         membership.has_room = self.has_room
 
     def has_room(self, alive: Alive) -> bool:
-        """Return whether the table accepts this unknown node now. If not, ping it."""
+        """Return whether the node table has room for a new node.
+
+        If not, ping the node. Should it answer, it is admitted later in place of a node that has never answered.
+        """
         config, size = self._context.config, len(self._table)
         if size < self._limit:
             self._room -= 1
@@ -85,7 +94,7 @@ class Admission:
         return False
 
     def handle_connection(self, alive: Alive, host: str, count: int) -> None:
-        """Ping a node that the full table rejected, if it is probably the push/pull peer itself.
+        """Ping a connecting peer that did not fit into the node table, and admit it if it answers.
 
         `alive` is one of the `count` entries that the peer at `host` sent.
         """
@@ -126,7 +135,7 @@ class Admission:
         return alive.port or self._context.config.default_port
 
     def _accept(self, alive: Alive) -> None:
-        """Add an unknown node that has answered to the table."""
+        """Admit an unknown node after it answered a ping."""
         if self._table.get(alive.node) is None and not self._make_room():
             if not self._context.is_repeated("node limit", 60.0):
                 text = f"Ignoring {alive.node}: the member table is full ({len(self._table)} responsive nodes)"
@@ -139,7 +148,7 @@ class Admission:
             self._context.mark_answered(row)
 
     def _make_room(self) -> bool:
-        """Drop the newest unverified node if the table is full. Return whether there is room."""
+        """If the table is full, evict the newest node that never answered a ping. Return whether there is room."""
         size = len(self._table)
         if size < self._limit or (size < self._context.config.node_limit and self._room > 0):
             return True

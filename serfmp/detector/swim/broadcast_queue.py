@@ -1,16 +1,18 @@
-"""The queue of messages to broadcast, each of them up to a retransmit limit.
+"""A priority queue of gossip messages, each of which is sent a limited number of times.
 
-The order is: fewest transmissions first, then the longest message, then the newest. `draw` fills a packet: it takes the
-first message that still fits, until none does. Messages that were never transmitted can be drawn alone: then the oldest
-come first, so that none is delayed until others no longer accept it.
+Messages with the fewest transmissions come first, then the longest, then the newest. `draw` fills a packet in this
+order with the messages that fit. It can also take only unsent messages, oldest first, so that receivers do not reject
+any as too old.
 
-A message leaves the queue when it reached the retransmit limit, when another one with its name is queued, or when the
-queue is full and it is the last in order. Its `finished` callback is called then.
+A message is removed when it reaches the retransmit limit, is replaced by a message with the same name, or has the
+lowest priority in a full queue. `discard` and `prune` also remove messages. In each case, the message's `finished`
+callback is then called.
 
-Drawn messages are set aside until `return_drawn`, so that several packets to one node never contain a message twice.
+Messages taken by `draw` are set aside until `return_drawn`, so that consecutive packets to one node never repeat a
+message.
 
-A tier holds the messages with equal transmissions: by length, and for each length by age. All operations take O(log n),
-plus moving a few pointers.
+Messages with the same transmission count form a *tier*, which is sorted by length and then by age. Adding, taking or
+removing one message costs O(log n) comparisons, plus shifting list entries.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from typing import Final
 
 NO_LIMIT: Final = 1 << 62
 EXTRA_TRANSMITS: Final = 4
-"""Transmissions added to ceil(mult × log10(n + 1)). The sum replaces Serf's retransmit limit if it is higher.
+"""Safety margin in the number of times that a broadcast is sent (see `transmit_limit`).
 
 Serf's limit is too low for clusters just below a power of ten: with 9 nodes, 7 % of the messages miss one node.
 """
@@ -72,7 +74,10 @@ class _Tier:
 
 
 class TransmitQueue:
-    """A broadcast queue. The retransmit limit grows with the node count, `population()`, and `is_eager` raises it."""
+    """A queue that retransmits each broadcast a limited number of times.
+
+    The limit grows with the cluster size, which `population()` returns. `is_eager` allows more transmissions than Serf.
+    """
 
     def __init__(
         self, name: str, mult: int, population: Callable[[], int], depth_limit: int = NO_LIMIT, is_eager: bool = True
@@ -81,11 +86,11 @@ class TransmitQueue:
         self.name = name
         self.depth_limit = depth_limit
         self.size = 0
-        """Number of messages, including drawn ones."""
+        """Number of queued messages, including those currently being sent."""
         self._mult = mult
         self._population = population
         self._limit = self._limit_population = 0
-        """The retransmit limit, and the population for which it was computed."""
+        """The cached retransmit limit, and the cluster size for which it was computed."""
         self._number = 0
         self._tiers: list[_Tier] = [_Tier()]
         self._named: dict[str, _Item] = {}
@@ -95,7 +100,10 @@ class TransmitQueue:
 
     @property
     def transmit_limit(self) -> int:
-        """Transmissions after which a message leaves the queue: at least those of Serf, mult × ceil(log10(n + 1))."""
+        """Number of times that each message is sent.
+
+        For n nodes, this is at least Serf's limit of `retransmit_mult` × ceil(log10(n + 1)).
+        """
         population = self._population()
         if population != self._limit_population:
             self._limit_population, self._limit = population, 0
@@ -119,7 +127,7 @@ class TransmitQueue:
         return bool(self._fresh)
 
     def push(self, message: bytes, name: str | None = None, finished: Callable[[], None] | None = None) -> int:
-        """Add a message; it replaces the one with the same name. Return how many messages the depth limit dropped."""
+        """Queue a message, replacing any with the same name. Return how many messages were dropped on overflow."""
         if name is not None:
             self.discard(name)
         self._number += 1
@@ -194,7 +202,7 @@ class TransmitQueue:
             del self._fresh[item.number]
 
     def return_drawn(self) -> None:
-        """Put drawn messages back in order, except those that reached the retransmit limit."""
+        """Requeue the messages that `draw` took out, except those that have reached the retransmit limit."""
         if not self._drawn:
             return
         drawn, self._drawn = self._drawn, []

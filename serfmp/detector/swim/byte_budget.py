@@ -1,11 +1,11 @@
-"""The budget of bytes that retransmissions and bursts of gossip share."""
+"""A token bucket that limits the bandwidth used by gossip retransmissions and bursts."""
 
 from __future__ import annotations
 
 from typing import Final
 
 BURST_TIME: Final = 0.1
-"""Seconds of unused budget that can be saved for a burst."""
+"""The token bucket's capacity, in seconds' worth of bandwidth."""
 
 
 class ByteBudget:
@@ -17,7 +17,7 @@ class ByteBudget:
         self._left = rate * BURST_TIME
 
     def spend(self, size: int) -> None:
-        """Subtract `size` sent bytes. The balance can go negative, by at most one burst."""
+        """Deduct `size` bytes. The bucket can be overdrawn by up to its capacity."""
         self._left = max(self._left - size, -self._rate * BURST_TIME)
 
     def has_left(self, now: float, share: float = 0.0) -> bool:

@@ -1,8 +1,7 @@
-"""What all parts of a core share: time, timers, randomness, the node table, the layer above, and the effects.
+"""Holds the state shared by the detector's protocol components, such as the time, timers and node table.
 
-The core sets `now` whenever it is entered; time never goes back. Parts append effects in the order in which things
-happen. Only the journal rows of changed nodes are merged: one for each node and batch, made when the core hands the
-batch out.
+Each call into `Core` updates `now`, which never decreases. Requests for I/O (*effects*) are kept in order. Repeated
+changes to one node are merged into a single journal row by `Core.take_output`.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ TOKEN_SHIFT = 40
 """Bit offset of the detector's generation (start count) in its I/O request IDs, keeping them unique across restarts."""
 
 LOG_LIMIT_INTERVAL = 1.0
-"""Default minimum seconds between two log lines with the same key."""
+"""Default minimum seconds between repeats of a rate-limited log message."""
 
 LOG_LIMIT_KEYS: Final[Annotated[int, Bound("all are logged again")]] = 1024
-"""Maximum number of repeated log lines that are suppressed."""
+"""Maximum number of distinct log messages tracked for rate limiting."""
 
 StreamAnswer = Callable[[Buffer | None, str, StreamFault], None]
 """Callback for an outbound stream's result: the reply or None, an error message, and the kind of error."""
@@ -62,16 +61,16 @@ class Delegate(Protocol):
         """Handle a node that changed its metadata or address."""
 
     def has_left(self, name: str) -> bool:
-        """Return whether a node left or was removed. The layer remembers that for longer than the node table."""
+        """Return whether a node left or was removed, even if SWIM's node table has forgotten it."""
 
     def name_conflict(self, row: NodeRow, address: bytes, port: int) -> None:
-        """Handle another node that uses the name of this row from another address."""
+        """Handle a name conflict: a node at `address` and `port` claims the name of the known node `row`."""
 
     def user_message(self, payload: bytes) -> None:
         """Handle a user message."""
 
     def ack_payload(self) -> bytes:
-        """Return the payload for acks of the local node."""
+        """Return the payload that this node sends in its acks."""
 
     def ping_completed(self, node: str, round_trip: float, payload: bytes) -> None:
         """Handle a direct ack with its measured round trip in seconds."""
@@ -80,16 +79,16 @@ class Delegate(Protocol):
         """Encode the state that a push/pull carries beside the list of nodes."""
 
     def prepare_first_join(self, state: bytes | memoryview) -> Iterator[int]:
-        """Handle the state of a peer that joins while both nodes are alone, in slices, before it becomes a member."""
+        """Stop gossiping old user events before a new node becomes this node's only peer. Yield between steps."""
 
     def merge_state(
         self, state: bytes | memoryview, join: bool, source: Endpoint, started: bool, alone: bool
     ) -> Generator[int, None, int]:
-        """Merge a peer's push/pull state in slices, yielding the number of entries handled in each.
+        """Merge a peer's push/pull state incrementally, yielding the number of entries handled in each step.
 
-        `started`: the local node started the exchange, so it chose the address `source`. `alone`: it knew no other live
-        node before. Return the number of nodes with which to push/pull now, to verify unsolicited state or to spread
-        urgent state.
+        `started` is true if the local node initiated the exchange, and therefore chose the address `source` itself.
+        `alone` is true if the local node had no live peers beforehand. Return the number of additional push/pulls
+        needed to resynchronize diverged Lamport clocks.
         """
 
 
@@ -98,7 +97,7 @@ def _ignore_ack(_ack: Ack, _arrival: float, _timed: bool) -> None:
 
 
 class SentPing(msgspec.Struct, eq=False):
-    """A ping that waits for its ack, until `Context.forget_ping`."""
+    """An outstanding ping. Acks for it are accepted until `Context.forget_ping` is called."""
 
     sequence: int
     message: bytes
@@ -133,16 +132,19 @@ class Context:
         self.stopwatch = stopwatch
         """A clock in seconds that, unlike `now`, advances during a call. Only for duration metrics."""
         self.wall_clock = wall_clock
-        """Seconds since the epoch, for the times of evidence and the order of probes. `wall_time` reads it."""
+        """A function that returns Unix time. Call `wall_time` instead of using it directly.
+
+        Members use Unix time for timestamps, and to agree on who probes whom in each period.
+        """
         self.histories = Histories()
         self.timers = Timers()
         self.effects: list[Effect] = []
         self.changes: Changes = {}
-        """Changed rows of this batch (`serfmp.detector.journal`), saved before the effects are carried out."""
+        """State changes to write to the journal before the pending I/O is performed."""
         self.samples: defaultdict[str, list[float]] = defaultdict(list)
-        """Measured values of this batch, by the name of the metric. Each name becomes one effect, not each value."""
+        """Metric samples collected since the last `Core.take_output`, by metric name."""
         self.changed_nodes: dict[str, None] = {}
-        """Names of the nodes whose row changed in this batch, in the order of the first change."""
+        """Names of the nodes that changed since the last `Core.take_output`, ordered by their first change."""
         self.pings: dict[int, SentPing] = {}
         """Pings that wait for an ack, by sequence number."""
         self.streams: dict[int, StreamAnswer] = {}
@@ -154,7 +156,7 @@ class Context:
 
     @property
     def sender(self) -> Endpoint | None:
-        """`source` in the form of member addresses, without the IPv4-mapped prefix that an IPv6 socket adds."""
+        """The current message's source address, without any `::ffff:` prefix, for comparison with member addresses."""
         if self.source is None:
             return None
         return self.source[0].removeprefix(MAPPED_TEXT), self.source[1]
@@ -171,7 +173,7 @@ class Context:
         return self._sequences.getrandbits(32)
 
     def next_token(self) -> int:
-        """Return an ID for matching an effect to its result. It is unique across detector restarts."""
+        """Return a new I/O request ID that is unique across detector restarts."""
         self._token += 1
         return self._token
 
@@ -202,7 +204,10 @@ class Context:
         self.effects.append(SendPacket(destination, messages, checksum=False))
 
     def open_stream(self, destination: Endpoint, message: bytes, timeout: float, answered: StreamAnswer) -> int:
-        """Send a message by TCP, and pass the reply to `answered`. Return its key in `streams`; delete it to cancel."""
+        """Send a message by TCP, and pass the reply to `answered`.
+
+        To cancel, delete the returned token from `streams`.
+        """
         token = self.next_token()
         self.streams[token] = answered
         self.effects.append(OpenStream(token, destination, message, timeout))
@@ -218,7 +223,7 @@ class Context:
     def ping_by_stream(
         self, ping: SentPing, destination: Endpoint, timeout: float, ended: Callable[[str, StreamFault], None]
     ) -> int:
-        """Ping by TCP, and return the key in `streams`. `ended` gets an error message, or "" if the node answered."""
+        """Ping by TCP, and return a token as `open_stream` does. `ended` gets an error message, or "" on success."""
 
         def answered(message: Buffer | None, error: str, fault: StreamFault) -> None:
             try:
@@ -231,7 +236,7 @@ class Context:
         return self.open_stream(destination, ping.message, timeout, answered)
 
     def after(self, seconds: float, callback: Callable[[], None], blames: bool = False) -> CoreTimer:
-        """Call `callback` after `seconds`. Set `blames` if it may accuse a node; see `Timers.at`."""
+        """Call `callback` after `seconds`. Set `blames` for failure detection timeouts, which wait for unread acks."""
         return self.timers.at(self.now + seconds, callback, blames)
 
     def log(self, level: str, component: str, text: str) -> None:
@@ -251,7 +256,7 @@ class Context:
         self.samples[name].append(value)
 
     def mark_changed(self, name: str) -> None:
-        """Write the row of this node to the journal at the end of the batch."""
+        """Mark the named node's state as needing to be saved."""
         self.changed_nodes[name] = None
 
     def mark_answered(self, row: NodeRow) -> None:

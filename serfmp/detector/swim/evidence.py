@@ -4,8 +4,8 @@ No decision depends on evidence, so a lost or shortened history costs only an ex
 time are not recorded.
 
 Each entry names its reporter, the source of the message, and how trustworthy the local node was: its health score, and
-how long it had just been stopped. The time is the wall time of the observation. Histories are lost when the detector
-restarts.
+the length of any recent process stall. The time is the wall time of the observation. Histories are lost when the
+detector restarts.
 """
 
 from __future__ import annotations
@@ -22,35 +22,35 @@ from serfmp.detector.effects import Endpoint
 from serfmp.model.requests import Plain
 
 PER_NODE: Final = 64
-"""Maximum number of entries about one node; the oldest are dropped."""
+"""Maximum number of observations kept in a node's history for `serfmp why`. The oldest are dropped first."""
 
 NODES: Final[Annotated[int, Bound("the oldest is forgotten", memory="it * PER_NODE * 512")]] = 1024
 """Maximum number of members whose history `serfmp why` shows."""
 
 LATE_FOR: Final = 10.0
-"""Seconds after a stall of the local process during which new evidence entries mention the stall."""
+"""Observations recorded within this many seconds of a local process stall mention the stall."""
 
 
 class Sign(StrEnum):
     """The kinds of observation about a node that `serfmp why` explains. Details are stored in `Evidence.facts`."""
 
     PROBE_TIMED_OUT = "probe-timed-out"
-    """No direct ack came in time. The entry records the seconds `waited`."""
+    """No direct ack came within `facts["waited"]` seconds."""
     PROBE_UNSENDABLE = "probe-unsendable"
-    """The ping could not be sent. The entry records the `error`."""
+    """The ping could not be sent, because of `facts["error"]`."""
     HELPERS_ASKED = "helpers-asked"
-    """Other members were asked to probe the node.
+    """The members in `facts["helpers"]` were asked to probe the node.
 
-    The entry records their names (`helpers`), and whether a TCP ping was also sent (`stream`).
+    `facts["stream"]` says whether a TCP ping was also sent.
     """
     NACKED = "nacked"
     """A member that was asked to ping the node indirectly got no ack either."""
     STREAM_FAILED = "stream-failed"
-    """The TCP ping failed. The entry records the `error`."""
+    """The TCP ping failed with `facts["error"]`."""
     REFUSED = "refused"
     """The node's host refused a connection and no ack came, so no process listens there.
 
-    The entry records the shortened suspicion `timeout` in seconds.
+    The suspicion timeout was cut to `facts["timeout"]` seconds.
     """
     STREAM_ANSWERED = "stream-answered"
     """The ping by TCP was answered: the node is alive, but UDP to it fails."""
@@ -59,44 +59,47 @@ class Sign(StrEnum):
     UNANSWERED = "unanswered"
     """A probe got no ack.
 
-    The entry records the `nacks` received, the number `expected`, and the seconds it `lasted`.
+    `facts` holds the `nacks` received, the number `expected`, and the seconds it `lasted`.
     """
     SUSPECTED = "suspected"
     """The node became a suspect.
 
-    The entry records its `incarnation`, the `SuspicionWindow` fields, and whether a push/pull was the cause (`merged`).
+    `facts` holds its `incarnation`, the `SuspicionWindow` fields, and whether a push/pull was the cause (`merged`).
     """
     CONFIRMED = "confirmed"
     """Another member confirmed the suspicion.
 
-    The entry records the `confirmations` so far, the number `wanted`, and the seconds `left` to refute.
+    `facts` holds the `confirmations` so far, the number `wanted`, and the seconds `left` to refute.
     """
     REFUTED = "refuted"
-    """The node refuted a suspicion. The entry records its new `incarnation`."""
+    """The node refuted a suspicion. `facts` holds its new `incarnation`."""
     EXPIRED = "expired"
     """The suspicion timed out without a refutation.
 
-    The entry records the `confirmations` received, the number `wanted`, and the seconds it `lasted`.
+    `facts` holds the `confirmations` received, the number `wanted`, and the seconds it `lasted`.
     """
     CHECK_ANSWERED = "check-answered"
     """The node answered the final check, after its suspicion had expired: it was not declared failed."""
     DEAD = "dead"
-    """The node was declared failed. The entry records its `incarnation`."""
+    """The node was declared failed. `facts` holds the node's `incarnation`."""
     LEFT = "left"
-    """The node left. The entry records its `incarnation`."""
+    """The node left. `facts` holds the node's `incarnation`."""
     ALIVE = "alive"
-    """The node is alive again. The entry records its `incarnation`."""
+    """The node is alive again. `facts` holds the node's `incarnation`."""
     ACCUSED = "accused"
-    """The local node refuted an accusation. The entry records its `incarnation` and kind (`of`: suspect or dead)."""
+    """The local node refuted a claim that it had failed.
+
+    `facts` describes the claim, for example `{"of": "suspect", "incarnation": 3}`.
+    """
     STALLED = "stalled"
     """The local process was stopped or starved, or the host was suspended.
 
-    The entry records the seconds `lost`, and sets `suspended` for a host suspend.
+    `facts` holds the seconds `lost`, and sets `suspended` for a host suspend.
     """
     PRESSED = "pressed"
     """The local host's CPU pressure changed.
 
-    The entry records the `level` (0 for none), the lag in seconds (`late`), and the PSI percentage or None (`waiting`).
+    `facts` holds the `level` (0 for none), the lag in seconds (`late`), and the PSI percentage or None (`waiting`).
     """
 
 
@@ -115,12 +118,12 @@ class Evidence(msgspec.Struct, frozen=True):
     facts: dict[str, Plain]
 
     def plain(self) -> dict[str, Plain]:
-        """Return the entry as a dict, for the answer to a request."""
+        """Return this observation as a serializable dict."""
         return asdict(self)
 
 
 class Histories:
-    """The evidence about all nodes."""
+    """Records the observations behind each node's status, for `serfmp why`."""
 
     def __init__(self) -> None:
         self._nodes: OrderedDict[str, list[Evidence]] = OrderedDict()
@@ -154,7 +157,7 @@ class Histories:
         entries.append(Evidence(at, finding, by, source, self.score, late, facts))
 
     def record_stop(self, now: float, lost: float) -> None:
-        """Record that the local process was stopped or starved for `lost` seconds until now."""
+        """Record that this process just resumed after stalling for `lost` seconds."""
         self._late, self._late_at = lost, now
 
     def of(self, node: str) -> tuple[Evidence, ...]:

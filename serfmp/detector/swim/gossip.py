@@ -1,24 +1,23 @@
-"""Gossip: which queued messages are sent, when, and to which nodes.
+"""Decides which queued gossip messages are sent, when, and to which nodes.
 
-*Immediate*: a new message is sent in the same loop iteration, but only once per `prompt_delay` on average, to a few
-random nodes, which all get the same packets. If one node has sent all new messages, it does not get them back.
-When many members change, only one membership message in each gossip interval is sent immediately.
-*Paced*: user events are sent immediately only while rare. Frequent ones wait for an interval and share packets,
-because a packet costs its receiver far more than an event in it. Other messages do not wait.
-*Retransmissions*: the periodic tick sends each queued message to a few random nodes, with a separate draw for each.
-What does not fit into a packet follows in further rounds, `ROUND_INTERVAL` apart. While nothing is queued, the tick
-rests. Pings, acks and nacks also carry queued messages if they have room.
-*A lone update*: new tags of another member, with nothing else in the queues, need fewer ticks and packets, because the
-pings of the next seconds repeat them (`RecentChanges`). That needs room in a ping for all changes.
+* New messages go to a few random nodes immediately, but on average at most once per `prompt_delay`. If they all came
+  from the same peer, that peer is skipped. Only one membership message per gossip interval is sent immediately.
+* User events are sent immediately only while they are rare. Frequent events are batched, because receiving a packet
+  costs far more than handling an event in it.
+* Every gossip interval, each queued message is retransmitted to a few random nodes. Messages that do not fit follow in
+  further rounds, `ROUND_INTERVAL` apart. The timer stops while the queues are empty.
+* Pings, acks and nacks also carry queued messages if they have room.
+* Another member's tag update may be retransmitted fewer times if nothing else is queued. Pings also carry the update
+  for several seconds, which makes up the difference (see `RecentChanges`).
 
-Membership messages are drawn first, then those of the queues that the layer above added. Where several packets follow
-each other, every second one is drawn in reverse order, so that no queue starves another.
+Packets are filled from the membership queue first, then from Serf's queues. Some packets use the reverse order, so that
+no queue starves.
 
-Retransmissions and large bursts share a budget of bytes. Own refutations and the own leave wait for neither delay nor
-budget. Copies to nodes that are gone do not count as transmissions, unless all targets are gone. Such a
-node gets only the accusations of itself, because its address may belong to another cluster by now.
+Retransmissions and large bursts share a bandwidth limit. The local node's refutations and leave message bypass that
+limit and all delays. Sending to a dead node does not count as a transmission, unless all targets are dead. A dead node
+gets only the suspect and dead messages about itself, because its address may now belong to another cluster.
 
-A packet never exceeds the profile's packet size. A message that does not fit into a packet is counted, not queued.
+A packet never exceeds the profile's packet size. An oversized message is dropped and counted in a metric.
 """
 
 from __future__ import annotations
@@ -46,38 +45,42 @@ PART_OVERHEAD: Final = 2
 CHECKSUM_OVERHEAD: Final = 5
 """Bytes for type and checksum. Always reserved, though only some peers get a checksum."""
 BUDGET_WARNING_INTERVAL: Final = 60.0
-"""Minimum seconds between two warnings that the budget is used up."""
+"""Minimum seconds between warnings that gossip has reached its bandwidth limit."""
 ROUND_INTERVAL: Final = 0.04
-"""Seconds between rounds of retransmissions if the queues are deep. Each round wakes sender and receivers."""
+"""Seconds between extra gossip rounds while the queues are backlogged. Shorter intervals cause more wake-ups."""
 RARE_INTERVAL: Final = 0.05
 """User events that are at least this many seconds apart on average count as rare, and are sent without delay."""
 EVENTS_BURST: Final = 8
 """Number of user event transmissions that may be sent without a pacing delay after a quiet period."""
 OWN_EVENTS_INTERVAL: Final = 0.029
-"""Seconds between transmissions of frequent user events of the local node.
+"""Seconds between batches when this node sends user events at a high rate.
 
-Seven intervals slightly exceed the `lan` gossip interval, so the periodic gossip replaces every seventh transmission.
+Seven such intervals slightly exceed the `lan` gossip interval. Every seventh batch therefore travels with the periodic
+gossip, and needs no packets of its own.
 """
 OTHERS_EVENTS_INTERVAL: Final = 0.068
 """Seconds between transmissions of other nodes' events. Longer than for local events, as every node relays them."""
 WAITED_FACTOR: Final = 2
-"""Fan-out multiplier for local user events that pacing delayed, applied while the byte budget has room.
+"""Fan-out multiplier for this node's user events that were delayed for batching, if bandwidth allows.
 
 The wider fan-out saves hops, which makes up for some of the delay.
 """
 SPARED_TRANSMITS: Final = 2
-"""Retransmissions skipped when another member's tag update is the only queued message.
+"""Number of retransmissions to skip if another member's tag update is the only queued message.
 
-With 20 members, 2 in 1,000 updates then miss a member, and reach it piggybacked on a ping instead.
+With 20 nodes, 0.2% of updates then miss a member, which catches up from a later ping.
 """
 LOSSY_PERIODS: Final = 60
-"""Probe periods after a lost ping during which tag updates get all their retransmissions (see `SPARED_TRANSMITS`)."""
+"""Number of probe periods for which the network is considered lossy after a ping goes unanswered.
+
+During that time, no retransmissions of tag updates are skipped (see `SPARED_TRANSMITS`).
+"""
 PING_OVERHEAD: Final = 256
 """Bytes to reserve in a packet for a ping with long names, and for the length prefixes of its messages."""
 
 
 class Gossip:
-    """The queues of messages, and the packets that carry them."""
+    """Queues broadcast messages, and sends them to random members over UDP."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -87,7 +90,7 @@ class Gossip:
         """Maximum size of a message that a packet can carry, in bytes."""
         self._flush_timer = NO_TIMER
         self._sender: Endpoint | None = None
-        """The peer from which all unsent messages were received. None unless all were queued with that `sender`."""
+        """The peer that all newly queued messages came from, if any. Their first transmission skips that peer."""
         self._next_flush = -math.inf
         """Earliest time at which newly queued messages may next be sent."""
         self._paced_queue: TransmitQueue | None = None
@@ -114,7 +117,7 @@ class Gossip:
         self._ticker = Ticker(context, context.profile.gossip_interval, self._tick)
 
     def add_queue(self, name: str, population: Callable[[], int], depth_limit: int) -> TransmitQueue:
-        """Add a queue, drawn after the existing ones. `population()` is the node count for the retransmit limit."""
+        """Add a broadcast queue with the lowest priority. `population()` must return the cluster size."""
         queue = TransmitQueue(name, self._context.profile.retransmit_mult, population, depth_limit, self._is_eager)
         self.queues.append(queue)
         return queue
@@ -136,9 +139,10 @@ class Gossip:
         urgent: bool = False,
         sender: Endpoint | None = None,
     ) -> None:
-        """Queue an encoded message. `finished` is called once it was sent often enough, or was replaced or dropped.
+        """Queue an encoded message for gossip.
 
-        `sender` is the node from which this very message was received.
+        `finished` is called when the message leaves the queue: fully transmitted, replaced or dropped. When forwarding
+        a message unchanged, pass the peer that it came from as `sender`.
         """
         if len(message) > self.message_limit:
             self._context.count(f"serfmp.queue.oversize.{queue.name}")
@@ -172,7 +176,7 @@ class Gossip:
             self._plan_flush(is_membership=queue is self.membership)
 
     def _is_in_burst(self) -> bool:
-        """Return whether another membership message was sent immediately within the last gossip interval."""
+        """Return whether a membership message already bypassed the gossip timer in the last gossip interval."""
         return self._context.is_repeated("prompt membership", self._context.profile.gossip_interval)
 
     def broadcast(
@@ -190,7 +194,7 @@ class Gossip:
             self._lone_update = name
 
     def _may_spare_transmits(self) -> bool:
-        """Return whether a tag update may skip retransmissions: gossip is reliable, and pings can repeat the update."""
+        """Return whether a tag update would still spread reliably with fewer retransmissions."""
         context = self._context
         if not self._is_eager or not context.departures.repeats or context.now <= self._lossy_until:
             return False
@@ -200,11 +204,11 @@ class Gossip:
         return self._recent.size <= self._room - PING_OVERHEAD
 
     def note_loss(self) -> None:
-        """Record an unanswered ping, so that tag updates get all their retransmissions for `LOSSY_PERIODS`."""
+        """Treat the network as lossy for `LOSSY_PERIODS` probe periods, because a ping went unanswered."""
         self._lossy_until = self._context.now + LOSSY_PERIODS * self._context.profile.probe_interval
 
     def pause(self) -> None:
-        """Stop sending gossip until `resume`, keeping the messages queued while packets cannot be delivered."""
+        """Stop sending gossip until `resume` is called. Messages stay queued in the meantime."""
         self._paused = True
 
     def resume(self) -> None:
@@ -215,7 +219,10 @@ class Gossip:
             self._plan_flush()
 
     def _plan_flush(self, earliest: float = -math.inf, *, is_membership: bool = False) -> None:
-        """Schedule sending new messages after pending input, so that they share packets. Respect `prompt_delay`."""
+        """Set a timer to send the newly queued messages, no sooner than `prompt_delay` allows.
+
+        Pending input is handled first, so that several messages can share a packet.
+        """
         deadline = max(self._context.now, self._next_flush, earliest)
         if deadline < self._flush_timer.deadline and not (is_membership and self._is_in_burst()):
             self._flush_timer.cancel()
@@ -236,7 +243,10 @@ class Gossip:
     # --- with other packets -------------------------------------------------------------------------------------------
 
     def piggyback(self, message: bytes, first: bytes = b"") -> tuple[bytes, ...]:
-        """Return the parts of a packet with `message`, then `first` if given, then queued messages that fit."""
+        """Return the messages for one packet: `message`, followed by as much queued gossip as fits.
+
+        If `first` is given, it is placed ahead of the queued gossip.
+        """
         for queue in self.queues:
             if queue.size and not self._paused:
                 break
@@ -256,7 +266,7 @@ class Gossip:
         return tuple(parts)
 
     def fill_probe(self, ping: bytes, target: str) -> tuple[bytes, ...]:
-        """Return the parts of a packet with the ping of a probe, then queued messages and recent changes that fit."""
+        """Return the messages for a probe packet: `ping`, plus any queued gossip and recent member changes that fit."""
         parts = self.piggyback(ping)
         for message in () if self._paused else self._recent.messages_for(target):
             size = sum(map(len, parts)) + len(message) + PART_OVERHEAD * (len(parts) + 1)
@@ -293,7 +303,7 @@ class Gossip:
             self._flush()
 
     def _flush(self) -> None:
-        """Send messages that were never sent to a few nodes, the same packets to each."""
+        """Send the newly queued messages to a few random nodes."""
         context = self._context
         self._cancel_flush()
         if self._paused or not self._is_eager:
@@ -368,9 +378,9 @@ class Gossip:
             self._retransmit_timer = self._context.after(ROUND_INTERVAL, self._retransmit)
 
     def _count_tick_targets(self) -> int:
-        """Return the fan-out for this gossip round.
+        """Return the number of nodes to gossip to in this round.
 
-        If only a tag update is queued, widen it when that saves a round.
+        A tag update's last two rounds may be merged, which exceeds the usual `gossip_nodes`.
         """
         usual = self._context.profile.gossip_nodes
         if self._lone_update is None:
@@ -379,7 +389,10 @@ class Gossip:
         return left if left < 2 * usual else usual
 
     def _retransmit_to(self, target: NodeRow, copies: int, exempt: int) -> int:
-        """Send packets to a target, the first `exempt` regardless of the budget. Return the number of messages."""
+        """Send queued messages to `target`, and return their number.
+
+        The first `exempt` packets ignore the bandwidth limit.
+        """
         sent = 0
         for number in range(self._context.config.tick_packets):
             if number >= exempt and (self._remaining <= 0 or self._is_over_budget()):
@@ -395,7 +408,7 @@ class Gossip:
         return sent
 
     def _alternate(self) -> bool:
-        """Toggle and return whether the next packet is filled from the queues in reverse order."""
+        """Return True and False alternately, to decide whether the next packet reads the gossip queues in reverse."""
         self._reverse = not self._reverse
         return self._reverse
 
@@ -444,5 +457,5 @@ def _find_accusations(parts: list[bytes], name: str) -> tuple[bytes, ...]:
 
 
 def _count_copies(targets: list[NodeRow]) -> int:
-    """Return the transmissions to count for a packet to `targets`: one per live target, or all if none is live."""
+    """Return how many `targets` count toward the retransmit limit. Dead or departed ones count only if none is live."""
     return sum(not target.gone for target in targets) or len(targets)

@@ -1,12 +1,11 @@
 """Joins a cluster by exchanging state with the addresses that a user specifies.
 
-`serfmp.wire.join_address` defines their syntax. Without a port, the bound port is used, and if that fails, the
-advertised one.
+`serfmp.wire.join_address` defines their syntax. The port defaults to this agent's bind port, with its advertised port
+as a fallback.
 
-Joins are carried out one after another. A join contacts its addresses in order, with every address that a name resolves
-to, so that later addresses receive the state of earlier ones. It waits for an address only for `HEAD_START`, because
-the host may drop packets. A join succeeds if one address answered. Otherwise its error lists all reasons, in Serf's
-form.
+Joins run one at a time. A join contacts all resolved addresses in order, so later peers receive the state of earlier
+ones. After `HEAD_START` without an answer, the next address is contacted too, so that an unreachable address cannot
+stall the join. A join succeeds if one address answered. Otherwise its error lists all reasons, in Serf's form.
 """
 
 from __future__ import annotations
@@ -28,11 +27,14 @@ from serfmp.text.escaping import visible
 from serfmp.wire.join_address import JoinAddress, describe_seed, is_list, lacks_port, parse_join_address
 
 HEAD_START: Final = 0.25
-"""Probe periods after which a join contacts the next address, though the last one has not answered."""
+"""Probe periods that a join waits for one address before also trying the next."""
 PATIENCE: Final = 2.0
-"""Probe periods for which a join that has succeeded waits for more answers. Later ones are not counted."""
+"""Number of probe periods that a join waits for the remaining addresses once one has answered.
+
+Later answers are left out of the reported number of nodes joined.
+"""
 ATTEMPTS_LIMIT: Final[Annotated[int, Bound("the next address waits")]] = 16
-"""Maximum number of addresses for which a join waits at once."""
+"""Maximum number of concurrent connection attempts per join."""
 
 Joined = Callable[[int, str], None]
 """Callback for a join's result: the number of addresses that answered, and an error message if none did."""
@@ -85,17 +87,20 @@ class Joiner:
         return bool(self._joins)
 
     def is_contacting(self, endpoint: Endpoint) -> bool:
-        """Return whether the running join waits for this endpoint."""
+        """Return whether a join is currently exchanging state with `endpoint`."""
         return self.is_running and any(step.is_running and step.endpoint == endpoint for step in self._joins[0].begun)
 
     def join(self, addresses: tuple[str, ...], started: Callable[[], None], joined: Joined) -> None:
-        """Join these addresses. `started` is called when earlier joins have ended, `joined` with the result."""
+        """Queue a join. Call `started` when it begins, and pass its result to `joined`."""
         self._joins.append(_Join(started, joined, deque(map(Attempt, addresses))))
         if len(self._joins) == 1:
             self._advance()
 
     def _advance(self, is_overdue: bool = False) -> None:
-        """Start the join attempts that are due, and finish completed joins. `is_overdue` means that the timer fired."""
+        """Start the join attempts that are due, and finish completed joins.
+
+        If `is_overdue` is true, the current join moves on without waiting for its unanswered attempts.
+        """
         if self._is_advancing:  # a step finished synchronously; the loop below continues
             return
         self._is_advancing = True

@@ -1,18 +1,18 @@
 """The local node's alive messages and refutations, its health score, and the detection of its isolation.
 
-An *incarnation* is a 32-bit number that only the member itself raises: by one for each refutation and each change of
+An *incarnation* is a 32-bit number that only the member itself raises, for example to refute a suspicion or to change
 its tags. It wraps around to 1. A Serf agent wraps to 0 instead, which its peers never accept.
 
-The *health score* of Lifeguard ranges from 0 (healthy) to the profile's maximum - 1. Failed probes, missing nacks and
-refutations raise it; answered probes lower it. Known pressure on the host (`set_pressure`) is added while it lasts,
-before it causes a wrong accusation. The score stretches the deadline of a probe round, and is never sent to others.
+The *health score* of Lifeguard is 0 when healthy, and always below the profile's maximum. Failed probes, missing nacks
+and refutations raise it; answered probes lower it. CPU pressure (`set_pressure`) raises it temporarily, so that an
+overloaded host does not suspect healthy members. The score stretches the deadline of a probe round, and is never sent
+to others.
 
-The local node is *isolated* while no member answers its probes. It cannot know then which side has failed. It suspects
-members and declares them dead as usual, but broadcasts neither. If it hears members meanwhile, they are alive and
-cannot hear it: it is *unheard*, and declares no member dead.
+The local node is *isolated* while no member answers its probes. The fault may be local, so the node does not broadcast
+the failures that it detects. An isolated node that still receives messages is *unheard*, and declares no member dead.
 
-The node *reaches few* while most of the members that its probes involve stay silent. Targets and helpers are a random
-sample of the cluster, so this shows a partition long before the node has declared half of a large cluster dead.
+`reaches_few` is true while most of the members contacted during probes stay silent. These members are a random sample
+of the cluster, so this shows a partition long before the node has declared half of a large cluster dead.
 """
 
 from __future__ import annotations
@@ -29,42 +29,43 @@ from serfmp.wire.messages import Alive, encode
 INCARNATION_COUNT: Final = 1 << 32
 
 LARGEST_STEP: Final = 1 << 16
-"""Largest rise of a member's incarnation that other nodes may report. The member must confirm a larger one.
+"""Largest jump in a member's incarnation that is accepted secondhand when gossip is unencrypted.
 
-No member refutes so often between two of its messages. Without the limit, one forged message could raise the
-incarnation so far that the member has no higher one left to refute with.
+Without this limit, one forged message could exhaust the member's incarnation numbers, leaving it unable to refute
+suspicions. Genuine incarnations never jump this far.
 """
 
 REPEAT_INTERVAL: Final = 1.0
-"""Minimum seconds between two broadcasts of the unchanged alive message."""
+"""Minimum seconds between rebroadcasts of this node's current alive message."""
 
 DIRECT_INTERVAL: Final = 0.2
 """Minimum seconds between two refutations that are sent directly to the same accuser."""
 
 ISOLATED_AFTER: Final = 2
-"""Number of members whose probes must fail in a row until the local node counts as isolated."""
+"""The local node considers itself isolated once this many members in a row ignore its probes."""
 
 SAMPLE_SIZE: Final = 16
-"""Number of recent probe targets and helpers from which the node estimates how many members it can reach.
+"""Number of recently contacted members from which the node estimates how much of the cluster it can reach.
 
-A failed probe adds four samples, and a partitioned node makes about four probes before it first declares a member dead.
+A failed probe contacts four members: the target and three intermediaries. A partitioned node makes about four probes
+before it first declares a member dead, which fills the sample.
 """
 
 FEW_ANSWERS: Final = 4
-"""`reaches_few`, a sign of a partition, is set if at most this many of the last `SAMPLE_SIZE` contacts answered.
+"""A partition is assumed if at most this many of the last `SAMPLE_SIZE` contacted members answered.
 
-With a lower value, a tenth of a cluster would sometimes notice a partition only 9 s after declaring a member dead.
+With a lower value, nodes cut off with 10% of the cluster could start declaring members dead 9 s before noticing the
+partition.
 """
 
 UNHEARD_PERIODS: Final = 60
-"""Probe periods for which an isolated node declares no member dead, after a member accuses or TCP-pings it."""
+"""After each sign that peers cannot hear it, an isolated node declares nobody dead for this many probe periods."""
 
 
 def compare_incarnations(new: int, old: int) -> int:
-    """Return by how much `new` is above `old`: negative if below.
+    """Return `new - old`, allowing for the wraparound of incarnation numbers.
 
-    To allow for wraparound, the first `LARGEST_STEP` numbers rank above the last ones. Otherwise the larger wins, as in
-    Serf.
+    A value within `LARGEST_STEP` of zero counts as newer than a value within `LARGEST_STEP` of the maximum.
     """
     if new < LARGEST_STEP and old >= INCARNATION_COUNT - LARGEST_STEP:
         return new - old + INCARNATION_COUNT
@@ -79,15 +80,15 @@ class Isolation:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._silent: set[str] = set()
-        """Up to `ISOLATED_AFTER` members whose probes failed since the last answer of any member."""
+        """Up to `ISOLATED_AFTER` members that failed a probe since any member last answered."""
         self._called_at = -math.inf
         self.answered_at = -math.inf
         """When a member last answered a probe, with an ack or a nack."""
         self._sample = deque([True] * SAMPLE_SIZE, SAMPLE_SIZE)
         self.reaches_few = False
-        """Whether most members in the probe sample are silent.
+        """Whether most of the members contacted in recent probes failed to answer, which suggests a partition.
 
-        It is set when the sample has at most `FEW_ANSWERS` answers, and cleared when a majority has answered.
+        The flag is set when at most `FEW_ANSWERS` of the last `SAMPLE_SIZE` answered, and cleared when a majority did.
         """
 
     def add_sample(self, *, answered: int, silent: int) -> None:
@@ -96,17 +97,20 @@ class Isolation:
         self.reaches_few = sum(self._sample) <= (SAMPLE_SIZE // 2 if self.reaches_few else FEW_ANSWERS)
 
     def add_failure(self, name: str) -> None:
-        """Record a probe that got no answer. Ignored in clusters of up to three, where all others may well be down."""
+        """Record an unanswered probe as a sign that this node is isolated.
+
+        Clusters of up to three nodes are exempt, because all peers may really be down.
+        """
         if not self.active and len(self._context.table) > ISOLATED_AFTER + 1 and self._context.departures.isolation:
             self._silent.add(name)
 
     def add_call(self) -> None:
-        """Record a sign that a member cannot hear the local node: an accusation or a TCP ping from that member."""
+        """Record that a member seems unable to hear this node: it suspected us, or fell back to TCP."""
         if self._silent:
             self._called_at = self._context.now
 
     def add_answer(self) -> bool:
-        """Record that a member answered. Return whether that ends an isolation."""
+        """Record that a member answered. Return whether this node was isolated until now."""
         ended = self.active
         self.answered_at = self._context.now
         self._silent.clear()
@@ -120,7 +124,7 @@ class Isolation:
 
     @property
     def is_unheard(self) -> bool:
-        """Whether members recently accused the local node or pinged it by TCP, but none answers its probes."""
+        """Whether this node seems able to receive but not send: members contact it, yet none answers its probes."""
         context = self._context
         return self.active and context.now - self._called_at < UNHEARD_PERIODS * context.profile.probe_interval
 
@@ -142,7 +146,7 @@ class Awareness:
         self._update()
 
     def set_pressure(self, level: int) -> bool:
-        """Set the level of the host's pressure, which adds to the health score. Return whether the level changed."""
+        """Set the CPU pressure level, which adds to the health score. Return whether the level changed."""
         changed = level != self._pressure
         self._pressure = level
         self._update()
@@ -172,21 +176,25 @@ class LocalNode:
         self.moving = False
         """Whether the node is changing its address, and is still broadcasting a leave for the old one.
 
-        Accusations are not refuted meanwhile, because a refutation could overtake the leave.
+        Meanwhile the node does not refute suspect or dead messages about itself, because a refutation could overtake
+        the leave.
         """
         self.is_deferred = False
         """Whether the node is waiting for its initial tags. Meanwhile it sends no alive message and no push/pull."""
         self.after_deferral: list[Callable[[], None]] = []
         """Callbacks to run once the node has announced its initial tags (see `is_deferred`)."""
         self.restart_ms = 0
-        """Milliseconds that members are asked to wait for this agent's restart; 0 until it stops for one."""
+        """Milliseconds that members should wait for this agent to restart. 0 unless a restart is under way."""
         self.refutations = 0
-        """Number of refutations since the start."""
+        """How often this process has refuted a false claim about the local node."""
         self.urgent_alive = b""
-        """The refutation, if the local node was accused in this batch. Acks carry it before other messages."""
+        """The alive message that refutes a just-received suspicion of this node, or `b""`.
+
+        Outgoing acks carry this message ahead of any other gossip.
+        """
 
     def advance(self, accused_at: int) -> None:
-        """Raise the incarnation above both its current value and `accused_at`, the incarnation of an accusation."""
+        """Raise this node's incarnation number above both its current value and `accused_at`."""
         highest = accused_at if compare_incarnations(accused_at, self.incarnation) > 0 else self.incarnation
         self.incarnation = highest + 1 if highest + 1 < INCARNATION_COUNT else 1
         self._context.changes["incarnation"] = self.incarnation
@@ -201,7 +209,10 @@ class LocalNode:
         )
 
     def refute(self, accused_at: int, accuser: str = "") -> None:
-        """Raise the incarnation above that of an accusation. Broadcast it immediately, and send it to the accuser."""
+        """Refute a claim that this node has failed, by announcing an incarnation higher than `accused_at`.
+
+        The alive message is broadcast immediately, and also sent directly to `accuser`.
+        """
         self.advance(accused_at)
         row = self._context.table.get(self._name)
         if row is not None:
@@ -217,7 +228,7 @@ class LocalNode:
         self._send_to(accuser)
 
     def repeat_alive(self, accuser: str) -> None:
-        """Repeat the unchanged alive message for an accuser that missed the last refutation."""
+        """Resend this node's alive message, because the member `accuser` evidently missed it."""
         if self.left or self.is_deferred or not self._context.departures.reminders:
             return
         self.urgent_alive = self.alive_message()

@@ -1,15 +1,16 @@
-"""The state machine of SWIM: how alive, suspect and dead messages change the row of a node.
+"""The SWIM state machine: how alive, suspect and dead messages change a node's state.
 
-At one incarnation the order is alive < suspect < dead or left, and only the named node raises its incarnation. An
-accusation of the local node is refuted immediately. An accusation below the current incarnation is answered with the
-current alive message, because its sender missed the refutation. Serf agents ignore such an accusation, and declare a
-healthy node dead.
+Each message carries an *incarnation*, a version number that only the node concerned may raise. At equal incarnations,
+suspect overrides alive, and dead or left overrides both. The local node immediately refutes suspect and dead messages
+about itself. If such a message has an outdated incarnation, its sender missed the refutation, so the alive message is
+resent. Serf omits this step, and can therefore declare a healthy node dead.
 
-A member decides on its own address and incarnation: if others report another address for a member that has not left, or
-an incarnation far above the known one, `Verifications` asks the member. Addresses are compared before incarnations.
+Each member is the authority on its own address and incarnation. If others report a different address for a member that
+has not left, or an implausibly high incarnation, `Verifications` checks with the member. Addresses are compared before
+incarnations.
 
-The delegate is called after each change is complete. Accepted messages are broadcast under the name of the node that
-they are about, so a newer one replaces an older one in the queue.
+The Serf layer is notified after each change is complete. Accepted messages are rebroadcast, and replace any queued
+message about the same node.
 
 Comments name the steps of the tables in docs/internals/protocol/swim.md, "Transition table": A4 is step 4 for alive
 messages, S2 is step 2 for suspect messages.
@@ -34,33 +35,33 @@ from serfmp.wire.address import MAPPED_PREFIX, from_text, to_text
 from serfmp.wire.messages import Alive, Dead, Suspect, encode
 
 INCARNATION_LIMIT: Final = INCARNATION_COUNT - LARGEST_STEP
-"""Accusations of the local node at or above this incarnation are ignored if they are far ahead of its own.
+"""Without encryption, a suspect or dead message cannot make this node's incarnation jump to this value or higher.
 
-Refuting them would soon wrap its incarnation to 1, which Serf agents accept only after forgetting the member.
+Otherwise the incarnation would soon wrap to 1, which Serf agents accept only after forgetting the member.
 """
 
 SOURCE_CHECK_INTERVAL: Final = 0.1
-"""Minimum seconds between two searches of the table for the sender of an accusation with a far higher incarnation."""
+"""Minimum seconds between node table scans that check whether a suspicious message came from a member."""
 
 LEAVE_COPIES: Final = 8
 """Average number of members that forward a leave message to the member that supposedly left.
 
-A member that has left gets no gossip. Without these copies, it would learn of a forged leave only by chance, up to a
-minute later.
+If the leave was forged, the member is still running and must refute it. But nobody gossips to a member marked as left,
+so finding out could otherwise take a minute.
 """
 
 LEAVE_PERIODS: Final = 5
-"""Gossip periods to let a leave from the previous address spread before the new address is announced."""
+"""Number of gossip intervals that a node waits between leaving at its old address and announcing its new one."""
 
 REFUSAL_LOG_INTERVAL: Final = 10.0
 """Minimum seconds between two log lines about refused incarnations."""
 
 CORRECTION_INTERVAL: Final = 1.0
-"""Minimum seconds between accusations that prompt a returning node to raise its outdated incarnation."""
+"""Minimum seconds between messages that tell a returning node that its incarnation number is too low to be accepted."""
 
 
 class Membership:
-    """Applies messages to the node table."""
+    """Applies alive, suspect and dead messages to the node table."""
 
     def __init__(self, context: Context, gossip: Gossip, local: LocalNode, suspicions: Suspicions) -> None:
         self.verifications = Verifications(context)
@@ -77,14 +78,14 @@ class Membership:
         self.probe_now: Callable[[str], None] = lambda _name: None
         """Called for each member that may have failed (see `Prober.probe_now`)."""
         self.accused_by: Callable[[str], None] = lambda _name: None
-        """Called with the sender of each accusation of the local node."""
+        """Called with the sender's name whenever a message claims that the local node is suspect or dead."""
 
     # --- the local node -----------------------------------------------------------------------------------------------
 
     def announce(self, finished: Callable[[], None] | None = None) -> None:
-        """Broadcast the local node with a new incarnation. `finished` is called when the broadcast completes.
+        """Broadcast an alive message with a new incarnation. Do nothing if this node has left.
 
-        A node that has left stays as it is.
+        `finished` is called when the broadcast completes.
         """
         local, config = self._local, self._context.config
         if local.left:
@@ -120,7 +121,7 @@ class Membership:
         restarts.send_notice(self._context, local.alive_message(), done)
 
     def move(self) -> None:
-        """Announce the local node at the new address of the configuration.
+        """Announce the local node's newly configured address.
 
         Other members accept a new address immediately only from a member that has left, so a leave is broadcast first.
         """
@@ -139,7 +140,7 @@ class Membership:
         self.announce(finished)
 
     def leave(self, finished: Callable[[], None] | None = None) -> bytes:
-        """Mark the local node as permanently left.
+        """Record and broadcast that the local node has left permanently.
 
         Return the leave message, so the caller can also send it directly.
         """
@@ -159,10 +160,11 @@ class Membership:
         *,
         is_news: bool = True,
     ) -> None:
-        """Apply an alive message.
+        """Apply an alive message to the node table.
 
-        `bootstrap`: the local node announces itself. `verified`: the message was accepted after a verification.
-        Without `is_news`, it is not broadcast, because the other nodes know it.
+        Set `bootstrap` when the local node announces itself. Set `verified` if a doubtful address or incarnation has
+        already been checked by pinging the member. Pass `is_news=False` to skip the rebroadcast when other nodes
+        already have the message.
         """
         own = message.node == self._own
         if (own and self._local.left) or not self._filter.accepts(message):  # A1 to A3
@@ -218,7 +220,7 @@ class Membership:
             self._context.delegate.node_updated(row)
 
     def revive_if_answering(self, message: Alive) -> None:
-        """Apply an alive message about a node without a row, if the node answers a ping to its name."""
+        """Ping a node that is missing from the table, and apply its alive message if it answers."""
 
         def decide(answered: bool) -> None:
             if answered:
@@ -239,7 +241,7 @@ class Membership:
             self._gossip.broadcast(encode(message), row.name, finished)
 
     def ignores(self, message: Alive) -> bool:
-        """Return whether `handle_alive` would do nothing with a message, from any sender, until the row changes."""
+        """Return whether an alive message is redundant, whoever sends it, given the member's current state."""
         row = self._table.get(message.node)
         if row is None or row.gone or row.name == self._own or row.name in self.verifications:
             return False
@@ -288,7 +290,7 @@ class Membership:
     def _is_outdated(self, row: NodeRow, message: Alive) -> bool:
         """Return whether to ignore an alive message because its incarnation is old or implausible.
 
-        A dead or left node with an old incarnation is sent a dead message to refute.
+        If the node is marked dead or left, tell it so, to prompt a refutation.
         """
         if row.name == self._own:
             return self._is_stale(row, message.incarnation, "")
@@ -308,10 +310,10 @@ class Membership:
         return not restarts.is_first_notice(row, message)
 
     def _verify_incarnation(self, row: NodeRow, message: Alive) -> None:
-        """Ask the member about an incarnation that is not credible.
+        """Ask a member to confirm an implausibly high incarnation.
 
-        The accusation carries an outdated incarnation, so the member repeats its current alive message. A Serf agent
-        does not, but it answers the ping.
+        The member gets a ping and a deliberately outdated suspect message. A serfmp agent replies with its current
+        alive message, without raising its incarnation. A Serf agent answers only the ping.
         """
 
         def decide(answered: bool) -> None:
@@ -322,23 +324,26 @@ class Membership:
         self.verifications.start(row, accusation, decide)
 
     def _raise_from_zero(self, message: Alive, port: int, row: NodeRow | None) -> None:
-        """Accuse a member at incarnation 0, so that it continues with a higher one.
+        """Send a suspect message to a member at incarnation 0, to make it raise its incarnation.
 
-        A Serf agent wraps to 0 after the last incarnation. Its peers forget it then, and never accept it again.
+        If a Serf agent's 32-bit incarnation ever overflows, it wraps to 0, which peers never accept.
         """
         if not self._context.is_repeated(f"zero {message.node}", CORRECTION_INTERVAL):
             accusation = Suspect(0 if row is None else row.incarnation, message.node, self._own)
             self._context.send((to_text(message.address), port), encode(accusation))
 
     def _correct_sender(self, row: NodeRow) -> None:
-        """Send a node that returned with an outdated incarnation the dead message that it must refute."""
+        """Tell a returning node that it is marked dead or left, so that it announces a higher incarnation."""
         context = self._context
         if context.departures.reminders and not context.is_repeated(f"correct {row.name}", CORRECTION_INTERVAL):
             sender = row.name if row.state is NodeState.LEFT else self._own
             context.send(row.endpoint, encode(Dead(row.incarnation, row.name, sender)))
 
     def _is_stale(self, row: NodeRow, incarnation: int, accuser: str) -> bool:
-        """Return whether an incarnation is old or implausible. If so, and `row` is ours, resend our alive message."""
+        """Return whether a message's incarnation is outdated or implausible.
+
+        If such a message concerns the local node, resend our alive message.
+        """
         if accuser and row.name == self._own:
             self.suspicions.isolation.add_call()
             self.accused_by(accuser)
@@ -350,10 +355,11 @@ class Membership:
         return True
 
     def _is_credible(self, row: NodeRow, incarnation: int) -> bool:
-        """Return whether an incarnation is plausible. If not, count and log it.
+        """Return whether an incarnation is plausible, and log rejections.
 
-        Without encryption, a large jump must be reported by the member itself. For the local node, any member may
-        report it, because a Serf agent believes any incarnation and accepts only a refutation above it.
+        Without encryption, a large jump is accepted only from the member concerned. However, any member may report a
+        jump for the local node: Serf agents accept such reports unchecked, so this node must refute with an even higher
+        incarnation.
         """
         is_near = not row.incarnation or compare_incarnations(incarnation, row.incarnation) <= LARGEST_STEP
         if is_near or self._context.config.trusts_peers:
@@ -380,7 +386,10 @@ class Membership:
     # --- suspect ------------------------------------------------------------------------------------------------------
 
     def handle_suspect(self, message: Suspect, from_push_pull: bool = False) -> None:
-        """Apply a suspect message. In a push/pull it names no independent accuser, so it confirms no suspicion."""
+        """Apply a suspect message.
+
+        Reports from a push/pull are secondhand, so they never confirm an existing suspicion.
+        """
         row = self._table.get(message.node)
         if row is None or self._is_stale(row, message.incarnation, message.sender):  # S1
             return
@@ -413,11 +422,11 @@ class Membership:
         )
 
     def _is_public(self, message: Suspect | Dead) -> bool:
-        """Return whether to broadcast an accusation. An isolated node keeps its own accusations to itself."""
+        """Return whether to broadcast a suspect or dead message. An isolated node withholds its own suspicions."""
         return message.sender != self._own or message.node == self._own or not self.suspicions.isolation.active
 
     def _refute(self, message: Suspect | Dead, kind: str) -> None:
-        """Refute an accusation of the local node."""
+        """Refute a message claiming that the local node is suspect or dead."""
         if self._local.left or self._local.moving:
             return
         self._context.log("WARN", "memberlist", f"Refuting a {kind} message (from: {message.sender})")

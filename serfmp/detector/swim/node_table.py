@@ -1,7 +1,7 @@
 """The table of nodes as SWIM knows them: one row for each name, in the order in which they are probed.
 
-The local node is in the table until it leaves. `start_pass` drops rows that are long gone, and orders the others.
-Each live node is probed once in each pass, unless a new or returning one ends the pass.
+The local node is in the table until it leaves. `start_pass` drops rows that are long gone, and orders the others. A
+*pass* probes every live node once. A new pass starts early when a node joins or returns.
 
 Addresses are kept and compared as the raw bytes that were gossiped, as Serf does. Versions, ports and metadata are the
 same for most nodes, so equal values are stored once.
@@ -34,7 +34,7 @@ _SHARED: Final = 512
 """Size of the LRU cache that `shared` uses to intern values."""
 
 _DRAWS_PER_NODE = 8
-"""Random draws for each wanted node before `choose` searches the whole list."""
+"""Number of random picks that `choose` tries per requested node before it falls back to scanning the whole list."""
 
 
 _Value = TypeVar("_Value", bytes, int)
@@ -51,7 +51,8 @@ def shared(value: _Value) -> _Value:
 def ring_place(name: str) -> int:
     """Return a node name's position in the ring that determines the probe order.
 
-    It is a hash, because hosts that fail together often have similar names, and would be found one after another.
+    Hosts that fail together often have similar names. Hashing spreads them out, so their failures are detected in
+    parallel.
     """
     return crc32(name.encode(errors="surrogateescape"))
 
@@ -69,9 +70,9 @@ _STATES: Final = tuple(NodeState)
 
 
 class NodeRow(msgspec.Struct, eq=False):
-    """A node. The first fields, up to `answered`, are saved in the journal.
+    """SWIM's record of a node. The fields up to `answered` are saved in the journal.
 
-    A new row is dead and has incarnation 0. The message for which it is created makes it alive.
+    A record starts as dead, with incarnation 0, until the node's first alive message is applied.
     """
 
     name: str
@@ -82,11 +83,11 @@ class NodeRow(msgspec.Struct, eq=False):
     incarnation: int = 0
     state: NodeState = NodeState.DEAD
     changed: float = -math.inf
-    """Time of the last change of the state."""
+    """When the node's `state` field last changed."""
     answered: bool = False
     """Whether the node answered a direct ping from this agent at its present address, which proves that it exists."""
     closed_at: float = -math.inf
-    """Time at which its host last reported that its UDP port is closed."""
+    """Time of the last ICMP port unreachable error for this node."""
     place: int = 0
     """The node's position in the probe order; see `ring_place`."""
     entry: bytes = b""
@@ -95,7 +96,7 @@ class NodeRow(msgspec.Struct, eq=False):
     restart_incarnation: int = 0
     """Incarnation of the node's last restart notice (`serfmp.detector.swim.restarts`)."""
     restart_until: float = -math.inf
-    """Time until which the node's last restart notice asked members to wait."""
+    """End of the grace period granted to the node after it announced a restart."""
     needs_stream: bool = False
     """Whether the node's last answer to a local probe arrived only over TCP."""
 
@@ -107,7 +108,7 @@ class NodeRow(msgspec.Struct, eq=False):
         self.place = ring_place(self.name)
 
     def describe(self, meta: bytes, versions: bytes) -> None:
-        """Set metadata and versions."""
+        """Set the node's metadata and protocol versions."""
         self.meta = shared(meta)
         self.versions = shared(versions)
 
@@ -130,7 +131,7 @@ class NodeRow(msgspec.Struct, eq=False):
 
     @property
     def protocol_max(self) -> int:
-        """Highest gossip protocol that the node understands. It decides what may be sent to it."""
+        """The highest gossip protocol version that the node understands."""
         return self.versions[1]
 
     @property
@@ -154,7 +155,7 @@ class NodeRow(msgspec.Struct, eq=False):
 
 
 class NodeTable:
-    """All rows, as a list in probe order and by name."""
+    """The nodes known to the failure detector, in probe order."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -179,7 +180,11 @@ class NodeTable:
         return self._by_name.get(name)
 
     def insert(self, row: NodeRow, *, ends_pass: bool = True) -> None:
-        """Add a row and end the current probe pass. Without `ends_pass`, insert it at a random position, as in Serf."""
+        """Add a node to the table.
+
+        By default, the probe order is recomputed before the next probe. With `ends_pass=False`, the node gets a random
+        position in the current order, as in Serf.
+        """
         self._list.append(row)
         self._by_name[row.name] = row
         if ends_pass:
@@ -189,7 +194,7 @@ class NodeTable:
             self._list[place], self._list[-1] = row, self._list[place]
 
     def end_pass(self) -> None:
-        """End the current probe pass, so that all members switch to the order that includes a new or returning node."""
+        """Have the probe order recomputed before the next probe, to include a new or returning node."""
         self._cursor = len(self._list)
 
     def remove(self, row: NodeRow) -> None:
@@ -203,10 +208,10 @@ class NodeTable:
         return reversed(self._by_name.values())
 
     def next_target(self, skip: Callable[[NodeRow], bool], end_of_pass: Callable[[], None]) -> NodeRow | None:
-        """Return the next row to probe, or None if `skip` is true for every row.
+        """Return the next node to probe, or None if `skip` is true for every node.
 
-        `end_of_pass` is called after each pass over the list. Wrapping around skips no probe, unlike in Serf, where the
-        smallest clusters probe on only half of the ticks.
+        At the end of the list, call `end_of_pass` and continue from the start. Serf can skip a probe when it wraps
+        around, which halves the probe rate of the smallest clusters.
         """
         for _ in range(2 * len(self._list)):
             if self._cursor >= len(self._list):
@@ -221,11 +226,11 @@ class NodeTable:
         return None
 
     def start_pass(self, own: str, period: int | None, gone_before: float) -> list[NodeRow]:
-        """Order the rows for a new probe pass. Drop and return those that failed or left before `gone_before`.
+        """Recompute the probe order. Remove and return the nodes that failed or left before `gone_before`.
 
-        All members go through the same ring of names. Each probes the member at an offset that `period` sets. So
-        while their clocks agree, each member is probed once in every period, always by another one. Without a period,
-        the order is random, also that of the gone rows, as in Serf.
+        `period` is the number of the current probe period by the wall clock. It rotates an order that all members
+        share, so that each member is probed once per period while clocks agree. If `period` is None, the order is
+        random, as in Serf.
         """
         ring = sorted(self._list, key=_place)
         gone = [row for row in ring if row.state >= NodeState.DEAD]
@@ -245,7 +250,7 @@ class NodeTable:
         return reaped
 
     def choose(self, wanted: int, accept: Callable[[NodeRow], bool]) -> list[NodeRow]:
-        """Return up to `wanted` different random rows that `accept` accepts; fewer only if there are not more."""
+        """Return `wanted` distinct random nodes that satisfy `accept`, or as many as exist."""
         if wanted < 1:
             return []
         nodes = self._list

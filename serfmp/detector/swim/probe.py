@@ -1,19 +1,19 @@
-"""Probes: each period, one member is pinged; if it does not answer, helpers and TCP are tried, then it is suspected.
+"""Detects failures by probing one member in each probe period.
 
 A round has these steps:
 
-1. Send a ping. If the target is suspected, the same packet carries the suspicion, so that it can refute.
-2. If no ack came within the probe timeout, ask random members to ping the target, and ping it by TCP.
-3. At the end of the round, suspect the target unless an ack came. If the answer by TCP comes later, fetch the
-   target's refutation by an exchange of state.
+1. Send a ping. If the target is already suspected, include the suspect message, so that the target can refute it.
+2. If no ack arrives within the probe timeout, ask random members (*helpers*) to ping the target, and ping it over TCP.
+3. If there is still no ack at the end of the round, suspect the target. If the TCP ping is answered later, fetch the
+   target's refutation with a push/pull.
 
 An agent has *crashed* if its host reports a closed UDP port (an ICMP error) and resets the TCP connection, while
-helpers send nacks. The round ends early then, and the target has only `fast_fail_timeout` to refute. No single sign is
-enough: any host can forge the report, a firewall may reset only TCP, and it may reject only the local node.
+helpers send nacks. The round ends early then, and the target has only `fast_fail_timeout` to refute. All three signs
+are required: any host can forge an ICMP error, and a firewall may block only TCP or only this node.
 
-The health score stretches the end of the round, but not the probe timeout, and changes once for each round. Rounds run
-one after another; a tick during a round starts the next one at its end. Steps 2 and 3 use timers with `blames`, so an
-ack that the process has not read yet is never overlooked.
+A poor local health score lengthens the round, but not the probe timeout. The score is updated once per round. Rounds
+never overlap: a round that is due waits for the previous one. Steps 2 and 3 wait until all received packets are
+handled, so that no ack is overlooked.
 """
 
 from __future__ import annotations
@@ -47,20 +47,20 @@ STREAM_PROTOCOL: Final = 3
 NACK_PROTOCOL: Final = 4
 """Minimum gossip protocol version with which a node sends nacks for indirect pings."""
 ISOLATION_LOG_INTERVAL: Final = 60.0
-"""Minimum seconds between two warnings that no member answers."""
+"""Minimum seconds between warnings about this node being isolated."""
 HINT_INTERVAL: Final = 0.1
-"""Minimum seconds between two reports of closed ports that start a probe."""
+"""Minimum seconds between probes triggered by ICMP port unreachable errors."""
 HINT_PERIODS: Final = 30
-"""Minimum periods between two probes of one member that start because of a closed port.
+"""Minimum probe periods before an ICMP error may trigger another probe of the same member.
 
 A firewall may report a closed port for every packet.
 """
 SUSPECT_PROBERS: Final = 10
-"""Average number of members that probe a suspect immediately because its host reported a closed port."""
+"""Average number of members that probe a suspect immediately on receiving an ICMP port unreachable error."""
 REPORT_TIME: Final = 1.0
-"""Seconds for which an ICMP port unreachable error also counts for later probes. Linux may send only one a second."""
+"""Seconds for which an ICMP port unreachable error remains evidence of a crash. Linux may send only one a second."""
 URGENT_LIMIT: Final[Annotated[int, Bound("further ones wait for their turn")]] = 64
-"""Maximum number of members that wait for a probe in addition to the regular ones."""
+"""Maximum number of members queued for an immediate, unscheduled probe."""
 
 
 class ProbeRound(msgspec.Struct, eq=False):
@@ -110,9 +110,9 @@ class Prober:
         self.isolation_ended: Callable[[], None] = lambda: None
         """Called when a member answers after all probes had failed."""
         self.packets_lost: Callable[[], None] = lambda: None
-        """Called when a member answers in or after a round in which no packet arrived by UDP."""
+        """Called when a member answers again after a probe got no UDP replies, which indicates packet loss."""
         self._was_silent = False
-        """Whether a probe round got no UDP packets at all since the last UDP ack."""
+        """Set when a probe gets no UDP reply, not even a nack. Cleared when a later probe is acked over UDP."""
         membership.probe_now = self.probe_now
         Ticker(context, context.profile.probe_interval, self._tick, PROBE_JITTER)
 
@@ -150,10 +150,10 @@ class Prober:
                 self._start(target)
 
     def port_unreachable(self, endpoint: Endpoint) -> None:
-        """Probe the member at this address immediately, because its host reported that its port is closed.
+        """Probe the member at `endpoint` immediately, in response to an ICMP port unreachable error.
 
-        The report may be forged. So at most one member is looked up every `HINT_INTERVAL` seconds. A suspect is probed,
-        too, because its accuser may be a Serf agent, which waits for the full suspicion timeout.
+        These errors can be forged, so the probes are rate-limited. Suspects are probed too, because confirming a crash
+        shortens their timeout. The suspicion may come from a Serf agent, which cannot confirm crashes.
         """
         context, probe = self._context, self._round
         if not context.departures.fast_failure:
@@ -201,7 +201,7 @@ class Prober:
         probe.timer = context.after(profile.probe_timeout, lambda: self._time_out(probe), blames=True)
 
     def _handle_ack(self, probe: ProbeRound, ack: Ack, arrival: float, timed: bool) -> None:
-        """End a round with an ack. Only a direct ack in time measures the round trip."""
+        """Finish a probe that was acked. Record the round-trip time only if indirect probing had not begun."""
         seconds = max(0.0, arrival - probe.started)
         probe.target.needs_stream = False
         self._add_answer()
@@ -228,7 +228,7 @@ class Prober:
             self._end_early(probe)
 
     def send_failed(self, token: int, remote: bool, error: str) -> None:
-        """Handle a ping that could not be sent. `remote`: the error concerns the target, so others are asked."""
+        """Handle a failure to send a ping. If the error is specific to the target (`remote`), probe indirectly."""
         probe = self._round
         if probe is None or probe.packet != token or probe.indirect:
             return
@@ -301,7 +301,7 @@ class Prober:
             self._context.log("ERR", "memberlist", f"Failed fallback TCP ping: {error}")
 
     def _handle_late_stream(self, probe: ProbeRound) -> None:
-        """Handle an answer by TCP that came after the end of a failed round."""
+        """Give a suspect the chance to clear itself when its TCP ack arrives after the probe has already failed."""
         target = probe.target
         if target.suspicion is not None and target.endpoint == probe.endpoint:
             target.needs_stream = True
@@ -309,13 +309,16 @@ class Prober:
             self._membership.suspicions.fetch_refutation(target)
 
     def _has_crashed(self, probe: ProbeRound) -> bool:
-        """Return whether the target crashed: its ports are closed and, with over two live nodes, a nack arrived."""
+        """Return whether the target appears to have crashed, because its host reports closed UDP and TCP ports.
+
+        In clusters with more than two live nodes, another member must also have failed to reach the target.
+        """
         is_closed = probe.refused and probe.target.closed_at >= probe.started - REPORT_TIME
         is_enabled = self._context.config.fast_fail_timeout > 0
         return is_enabled and is_closed and (probe.nacks > 0 or self._context.table.count_live() <= 2)
 
     def _end_early(self, probe: ProbeRound) -> None:
-        """End the probe early if the target has crashed and every indirect ping was nacked."""
+        """End the probe early if the target's host reports closed ports and every indirect ping has failed."""
         context = self._context
         if probe.nacks >= probe.expected_nacks and self._has_crashed(probe):
             end = min(probe.deadline, max(context.now, probe.asked_at + nack_delay(context.config)))
@@ -382,7 +385,7 @@ class Prober:
         self._start_urgent()
 
     def _report_loss(self, outcome: str, nacks: int) -> None:
-        """Track probes that got no UDP reply, not even a nack. Call `packets_lost` once a member answers again."""
+        """Call `packets_lost` when a network outage ends, so that this node can fetch the gossip it missed."""
         if outcome in {"acked", "indirect"}:
             if self._was_silent:
                 self._was_silent = False

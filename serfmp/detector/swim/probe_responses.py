@@ -1,13 +1,14 @@
-"""Answers to pings, and probes on behalf of other members.
+"""Answers pings, and probes nodes on behalf of other members.
 
-Acks are sent at the end of the batch. So if the same batch brought an accusation of the local node, it is refuted by
-then, and the ack carries the refutation first.
+Acks are sent after all input that arrived together has been handled. So if that input claimed that the local node has
+failed, the ack already carries the refutation.
 
 Without a key, any host can send a ping that names another address as its source, or an indirect ping with any target.
-A packet to such an address carries gossip only if the named member has it; otherwise 60 bytes would cause 1,400.
+Gossip is piggybacked only if the address belongs to the named member, or at a limited rate if the ping names no source.
+Otherwise an attacker could amplify 60 bytes into 1,400.
 
-A helper pings with a sequence number of its own, relays the ack without payload, and sends a nack early enough for a
-healthy prober to receive it in time.
+When probing for another member, this node pings with its own sequence number, and relays the ack without its payload.
+If the target stays silent, a nack is sent early enough to arrive before the requester's probe ends.
 """
 
 from __future__ import annotations
@@ -26,11 +27,17 @@ from serfmp.wire.address import to_text
 from serfmp.wire.messages import Ack, IndirectPing, Nack, Ping, encode
 
 NACK_SHARE: Final = 0.8
-"""Wait before nacking an indirect ping, as a fraction of the probe timeout or, if shorter, the rest of the period."""
+"""Fraction of the available time that an indirect probe waits for an ack before sending a nack.
+
+The available time is `min(probe_timeout, probe_interval - probe_timeout)`.
+"""
 NAMELESS_INTERVAL: Final = 0.1
-"""Minimum seconds between two acks that carry gossip, for pings without a source. Serf's pings always have one."""
+"""Minimum seconds between acks that carry gossip in reply to pings without a sender name.
+
+The limit curbs traffic amplification. Serf agents are unaffected, because their pings always name the sender.
+"""
 RELAY_LIMIT: Final[Annotated[int, Bound("the request is refused", "serfmp.relay.refused", "it * 1024")]] = 4096
-"""Maximum number of probes in flight for other members."""
+"""Maximum number of concurrent indirect probes on behalf of other members."""
 
 
 def nack_delay(config: CoreConfig) -> float:
@@ -40,7 +47,7 @@ def nack_delay(config: CoreConfig) -> float:
 
 
 class ProbeResponder:
-    """Answers pings, and probes nodes for others."""
+    """Answers pings and other members' requests for indirect probes."""
 
     def __init__(self, context: Context, gossip: Gossip, local: LocalNode) -> None:
         self._context = context
@@ -48,7 +55,7 @@ class ProbeResponder:
         self._local = local
         self._own = context.config.node
         self._pings: list[tuple[int, Endpoint, str | None]] = []
-        """Pings still to ack: sequence number, reply address, and the claimed source name (None to ack the sender)."""
+        """Pings still to ack, as (sequence number, reply address, claimed sender name or None)."""
         self._relays: dict[int, Callable[[], None]] = {}
         """Cleanup functions of the indirect probes run for other members, by ping sequence number."""
         self.pinged_by: Callable[[str, Endpoint], None] = lambda _name, _endpoint: None
@@ -68,9 +75,10 @@ class ProbeResponder:
         self._pings.append((ping.sequence, source, name))
 
     def _send(self, endpoint: Endpoint, name: str | None, message: bytes, first: bytes = b"") -> None:
-        """Send a message, piggybacking gossip if peers are trusted or member `name` is at `endpoint`.
+        """Send a message to `endpoint`, piggybacking queued gossip if that is safe.
 
-        For untrusted peers without a name, piggybacking is rate-limited.
+        Without encryption, forged pings could amplify traffic. So gossip goes only to the known address of the member
+        `name`, or is rate-limited if `name` is None.
         """
         if self._context.config.trusts_peers:
             gossips = True
@@ -142,9 +150,6 @@ class ProbeResponder:
         expiry = context.after(max(delay, profile.probe_interval - profile.probe_timeout), end)
 
     def cancel(self) -> None:
-        """Cancel all indirect probes for other members.
-
-        Their acks are lost, so a nack would wrongly accuse the target.
-        """
+        """Cancel all indirect probes without sending nacks, because this agent may have missed the targets' acks."""
         for end in list(self._relays.values()):
             end()

@@ -1,18 +1,18 @@
 """Push/pull: two nodes exchange all that they know about the cluster, and merge it.
 
-An exchange of a large cluster takes long, so merging and encoding are divided into slices, which `work` carries out
-between other input. Exchanges take turns, so a long one does not delay the others. All exchanges that need the local
-state when its encoding begins get the same bytes. Those are compressed only if they would be too long for an encrypted
-frame, because that takes some seconds.
+In a large cluster, merging and encoding are slow, so `work` performs them in small steps between other input. Exchanges
+take turns, so a long one does not delay the others. Exchanges that are waiting when encoding begins share the encoded
+state. Compression can take seconds, so this module compresses a state only to fit it into an encrypted frame.
 
-The responder merges first and answers then, so that its answer contains its refutations and one exchange heals a
-partition. An initiator that had to refute sends its alive message to the partner. That a peer considers a node suspect
-or dead only starts a suspicion here; it confirms none, because the peer may have it from a known accuser.
+The responder merges before it answers, so that its answer contains its refutations and one exchange heals a partition.
+If the initiator has to refute a claim in the answer, it sends back an alive message. A peer's report of a suspect or
+dead node can start a suspicion but never confirms one, because the report may be secondhand.
 
-A lone node does not gossip a long list, because it would only reach the cluster that the list came from.
+A node without peers does not rebroadcast a long member list that it receives, because the listed members already know
+each other.
 
-Before the first entry is merged, all are checked for compatible protocol versions. Nodes that are gone or without
-versions are not checked; in Serf, one such node makes all exchanges fail.
+All entries are checked for compatible protocol versions before any is merged. The check skips nodes that are dead, have
+left or report no versions. In Serf, one such node makes all exchanges fail.
 """
 
 from __future__ import annotations
@@ -50,17 +50,20 @@ INBOUND_LIMIT: Final[
 ] = 127
 """Maximum number of inbound push/pulls at once."""
 SLICE: Final = 16
-"""Entries decoded or encoded at a time."""
+"""Number of push/pull member entries decoded or encoded per step."""
 MAX_VERSIONS: Final[Annotated[int, Bound("the exchange fails with an error")]] = 256
 """Maximum number of combinations of protocol versions in a push/pull. A cluster during an upgrade has a few."""
 ENCODED_AT_ONCE: Final = 256
-"""Maximum number of nodes encoded in one step rather than incrementally. That many take a millisecond or two."""
+"""Largest cluster whose push/pull state is encoded without yielding to the event loop.
+
+Encoding this many nodes takes a millisecond or two.
+"""
 STATE_PIECE_COST: Final = 64
 """Work units charged to `PushPull.work` for encoding Serf's state or sending a message. Merging a node costs 1."""
 LONG_LIST: Final = 128
-"""A node without peers does not rebroadcast a received member list longer than this.
+"""A new node rebroadcasts the first member list that it receives only if the list is at most this long.
 
-Shorter lists are rebroadcast, because their cluster may still be forming.
+In a small cluster, the members may not know each other yet.
 """
 SCALE_THRESHOLD: Final = 32
 """Largest cluster that exchanges state at the profile's interval. Larger clusters exchange it less often."""
@@ -87,9 +90,9 @@ class PushPull:
         self._work: deque[Iterator[int]] = deque()
         self._inbound = 0
         self._merges = 0
-        """Number of merges that have begun."""
+        """Number of times that this node has started to merge a peer's state."""
         self._waiting: list[tuple[bool, Callable[[bytes], object]]] = []
-        """Exchanges that need the local state: whether it is a join, and the function that sends the message."""
+        """An (is_join, send function) pair for each push/pull waiting for the local state to be encoded."""
         self._encoding = False
         self._catch_up_timer = NO_TIMER
         self._next_catch_up = -math.inf
@@ -123,7 +126,7 @@ class PushPull:
             self.exchange_with(partner)
 
     def catch_up(self) -> None:
-        """Exchange state with a live node as soon as `CATCH_UP_PERIODS` allows, because gossip may have been missed."""
+        """Schedule a rate-limited push/pull with a live node, to recover missed gossip."""
         context = self._context
 
         def exchange() -> None:
@@ -174,9 +177,9 @@ class PushPull:
     def exchange(self, endpoint: Endpoint, done: Callable[[str], None], join: bool, name: str = "") -> None:
         """Exchange state with the node at this address. `done` gets an error message, or "" on success.
 
-        With `name`, the node is pinged first, because agents answer only pings for their own name. Pass the name of
-        each member, even of one that is alive: another cluster may have taken its address a moment ago, and an exchange
-        of state would merge the two.
+        With `name`, the node is pinged first, because agents answer only pings for their own name. Always pass `name`
+        for a known member: another cluster may have just taken over its address, and the exchange would merge both
+        clusters.
         """
         context, begun = self._context, self._context.now
         timeout = context.profile.stream_timeout
@@ -283,7 +286,10 @@ class PushPull:
     # --- both ---------------------------------------------------------------------------------------------------------
 
     def _with_local_state(self, join: bool, send: Callable[[bytes], object]) -> None:
-        """Call `send` with the push/pull message of the local node: immediately, or from `work` if that takes long."""
+        """Encode this node's push/pull message and pass it to `send`.
+
+        For a large cluster, `send` is called later, once calls to `PushPull.work` have finished the encoding.
+        """
         if self._local.is_deferred:
             self._local.after_deferral.append(lambda: self._with_local_state(join, send))
             return
@@ -348,7 +354,7 @@ class PushPull:
         number = self._merges = self._merges + 1
         is_first_list = reader.count > LONG_LIST and len(context.table) == 1 and len(self._work) == 1
         by_versions: dict[bytes, str] = {}
-        """One node's name for each combination of protocol versions. So each combination is checked only once."""
+        """An example node for each distinct set of protocol versions, used for the compatibility check."""
         try:
             while reader.remaining:
                 # The versions are the last field of an entry, so most need not be decoded to know them.
@@ -393,7 +399,7 @@ class PushPull:
         return row is not None and row.entry == entry and row.name not in self._context.changed_nodes
 
     def _merge_entry(self, entry: PushPullNode, host: str, count: int, *, is_news: bool) -> None:
-        """Merge an entry from the list of the peer on `host`. The list has `count` entries."""
+        """Merge one of the `count` member entries that the peer at `host` sent in a push/pull."""
         alive = entry.alive
         if entry.state == NodeState.ALIVE and self._may_be_outdated(alive, host):
             self._membership.revive_if_answering(alive)
@@ -407,9 +413,9 @@ class PushPull:
             self._membership.handle_suspect(suspect, from_push_pull=self._context.departures.careful_merges)
 
     def _may_be_outdated(self, alive: Alive, host: str) -> bool:
-        """Return whether the peer at `host` lists as alive a third node that left and was dropped from our table.
+        """Return whether `alive` is a peer's secondhand report about a node that left and was removed.
 
-        The peer may have been paused or partitioned since before that leave.
+        The peer may have missed the leave because it was paused or partitioned.
         """
         is_forgotten = self._context.table.get(alive.node) is None
         return is_forgotten and self._context.delegate.has_left(alive.node) and to_text(alive.address) != host

@@ -1,10 +1,10 @@
 """Piggybacks recent membership changes on probe pings, for members that briefly lost packets.
 
-Gossip about a change ends within a second or two. Each member is probed once in every period, each time by another
-member. So a member that missed the gossip gets the change with its next ping, and no further packet is needed.
+Gossip about a change ends within a second or two. But each member is pinged once per probe period, so pings can deliver
+missed changes without extra packets.
 
-Members accept dead messages without checking. Many deaths, or the return of a dead member, are signs of a
-partition, whose verdicts are wrong on the other side: deaths are not repeated then.
+Deaths are omitted when there are signs of a partition: many deaths, or a dead member's return. Those members may be
+alive on the other side, and receivers do not verify reported deaths.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from serfmp.detector.swim.node_table import NodeState
 from serfmp.wire.messages import MessageType
 
 REPEATED_PERIODS: Final = 8
-"""Probe periods for which pings repeat a change. After a longer loss, probes have failed and state is exchanged."""
+"""Probe periods for which a membership change is piggybacked on pings. Longer outages are repaired by push/pull."""
 CHANGES_LIMIT: Final[Annotated[int, Bound("the oldest is not repeated")]] = 64
-"""Maximum number of changes of members that pings repeat."""
+"""Maximum number of recent membership changes piggybacked on pings."""
 FEW_DEATHS: Final = 3
-"""Maximum number of recent deaths that pings repeat. With more, which suggests a partition, none is repeated."""
+"""Maximum number of recent member deaths that pings report.
+
+More deaths than this suggest a partition, so pings then report none of them.
+"""
 
 
 class _Change(NamedTuple):
@@ -35,7 +38,7 @@ class RecentChanges:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._changes: dict[str, _Change] = {}
-        """The changes by the member's name, the oldest first."""
+        """Each member's latest membership change, keyed by name, oldest first."""
 
     @property
     def size(self) -> int:

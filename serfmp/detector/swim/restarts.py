@@ -1,11 +1,12 @@
-"""Restart notices: an agent that stops without a leave asks the members to wait for its successor.
+"""Lets a restarting agent ask the other members not to declare it failed while it is down.
 
-A *notice* is an alive message with the time to wait. Serf ignores that field. Until the time is over, accusations of
-the member at the notice's incarnation are ignored, and their senders get the notice: they may have lost it, or have
-started after it. The first refutation of the next agent ends the wait. If none comes, probes find the failure as usual.
+The agent sends a *restart notice*: an alive message with a grace period, in a field that Serf ignores. During that
+period, members ignore suspect and dead messages about the agent at the notice's incarnation. Whoever sends such a
+message has evidently missed the notice, and gets a copy. The grace period ends early when the restarted agent announces
+a higher incarnation. If the agent never returns, probes detect the failure as usual.
 
-A member gets one wait for each incarnation, of at most `restart_time`. So a replayed notice has no effect, and a
-forged one delays a failure once. A member that runs refutes a notice that it has not sent.
+A member gets one grace period per incarnation, of at most `restart_time`. So a replayed notice has no effect, and a
+forged notice delays failure detection only once. A running member refutes forged notices about itself.
 """
 
 from __future__ import annotations
@@ -23,13 +24,16 @@ RESTART_TIME: Final = 6.0
 """Seconds that members wait for a restarting agent. Startup takes about 1 s, and several seconds on a busy host."""
 
 RESTART_PERIODS: Final = 2
-"""Minimum restart wait in probe periods, for networks so slow that the refutation takes longer than startup."""
+"""Minimum number of probe periods to wait for a restarting member.
+
+On slow networks, spreading the news of the member's return takes longer than the restart itself.
+"""
 
 NOTIFIED_MEMBERS: Final = 16
-"""Maximum number of members that get the notice from the agent that stops. They gossip it to the others."""
+"""Maximum number of members that an agent tells directly about its restart. The others learn by gossip."""
 
 NOTICE_COPIES: Final = 6
-"""Maximum number of copies of the notice for a member that does not acknowledge it."""
+"""Maximum number of times that a restart announcement is sent to an unresponsive member."""
 
 NOTICE_INTERVAL: Final = 0.04
 """Seconds between retransmissions of a restart notice."""
@@ -41,7 +45,7 @@ def restart_time(profile: Profile) -> float:
 
 
 def send_notice(context: Context, notice: bytes, done: Callable[[], None]) -> None:
-    """Send the local node's notice to some members, with a ping. Call `done` after all acks or the last copy."""
+    """Tell some members that this agent is restarting. Call `done` once all have acked or the retries run out."""
     own = context.config.node
     targets = context.table.choose(NOTIFIED_MEMBERS, lambda row: not row.gone and row.name != own)
     pings = [(target.endpoint, context.create_ping(target.name)) for target in targets]
@@ -62,9 +66,9 @@ def send_notice(context: Context, notice: bytes, done: Callable[[], None]) -> No
 
 
 def is_first_notice(row: NodeRow, message: Alive) -> bool:
-    """Return whether an alive message is the first to announce a restart at the node's current incarnation.
+    """Return whether `message` adds a restart announcement to an already known alive message.
 
-    The incarnation may be known already, because Serf relays alive messages without the restart field.
+    Serf agents strip the announcement when relaying, and their copy may arrive first.
     """
     is_known = message.incarnation == row.incarnation and message.meta == row.meta and not row.gone
     return bool(message.restart_ms) and is_known and row.restart_incarnation != row.incarnation
@@ -81,7 +85,7 @@ def apply_notice(context: Context, row: NodeRow, notice: Alive) -> None:
 
 
 def excuse(context: Context, row: NodeRow, accusation: Suspect | Dead) -> bool:
-    """Return whether to ignore an accusation, because the member restarts. If so, send the accuser the notice."""
+    """Return whether to ignore a suspect or dead message because the member is restarting. If so, tell the sender."""
     if not row.is_restarting(context.now) or accusation.incarnation != row.incarnation:
         return False
     accuser = context.table.get(accusation.sender)

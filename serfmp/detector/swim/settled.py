@@ -1,11 +1,12 @@
 """Finds the alive messages whose duplicates would have no effect, so that the gossip process can drop them.
 
-Gossip delivers each message about ten times, and waking the detector costs more than handling the message. But a copy
-is not always ignored: it adds a member that was removed, and a member that was declared dead must be corrected. So only
-the detector decides that a message is *settled*, and it revokes that when the member's row changes.
+Gossip delivers each message about ten times, and waking the detector costs more than handling the message. But a
+duplicate still matters if its member has since been removed or declared dead. So the detector decides which messages
+are *settled* (their duplicates can be dropped), and revokes that when the member's state changes.
 
-A revocation travels ahead of all packets that the change causes. So a copy that is dropped in the meantime cannot be a
-response to the change, and the network could as well have delivered it before.
+The gossip process may drop a duplicate after a state change but before the revocation arrives. This is harmless. The
+revocation arrives before any packet about the change is sent, so the duplicate cannot be a reaction to the change. It
+might just as well have arrived earlier and been ignored.
 """
 
 from __future__ import annotations
@@ -26,32 +27,32 @@ MEMBERS_LIMIT: Final[
         ),
     ]
 ] = 256
-"""Maximum number of members whose alive messages the gossip process drops."""
+"""Maximum number of members for which the gossip process drops duplicate alive messages."""
 
 MESSAGES_PER_MEMBER: Final = 4
 """Maximum number of alive messages tracked per member. If a member changes often, several are in flight at a time."""
 
 
 class SettledMessages:
-    """The alive messages whose duplicates can be dropped. `ignores(message)` tests whether one has no effect now."""
+    """Tracks which alive messages can be dropped as duplicates, according to the `ignores` predicate."""
 
     def __init__(self, ignores: Callable[[Alive], bool]) -> None:
         self._ignores = ignores
         self._by_member: dict[str, dict[bytes, Alive]] = {}
-        """The droppable alive messages, by member name and then by their encoded bytes.
-
-        Both levels are oldest first.
-        """
+        """Alive messages whose duplicates can be dropped, by member name and then encoded bytes, oldest first."""
         self._all: set[bytes] = set()
-        self.added: set[bytes] = set()
+        self.added: set[bytes] = set()  # Messages added to the duplicate filter since `mark_sent`.
         self.revoked: set[bytes] = set()
-        """Messages that became droppable (`added`) or ceased to be (`revoked`) since `mark_sent`; never both."""
+        """Removals from the duplicate filter that have not yet been sent to the gossip process.
+
+        This set never overlaps `added`.
+        """
 
     def __contains__(self, encoded: bytes) -> bool:
         return encoded in self._all
 
     def offer(self, encoded: bytes, message: Alive) -> None:
-        """Mark a just-handled message as settled (safe to drop), if a duplicate of it would be ignored."""
+        """Let the gossip process drop duplicates of a just-handled message, if they would have no effect."""
         if encoded in self._all or not self._ignores(message):
             return
         messages = self._by_member[message.node] = self._by_member.pop(message.node, {})
@@ -69,7 +70,10 @@ class SettledMessages:
                 self._revoke(oldest, old)
 
     def review(self, changes: Changes) -> bool:
-        """Stop treating as droppable the alive messages that `changes` made relevant. Return whether there were any."""
+        """Remove messages from the duplicate filter if `changes` made them relevant again.
+
+        Return whether any were removed.
+        """
         has_revoked = False
         for name in [key[1] for key in changes if isinstance(key, tuple) and key[0] == "node"]:
             messages = self._by_member.get(str(name), {})

@@ -23,7 +23,10 @@ class SuspicionWindow(msgspec.Struct, frozen=True):
 
     @classmethod
     def for_cluster(cls, size: int, profile: Profile) -> SuspicionWindow:
-        """Return the window for a cluster of `size` nodes, rounded as Serf does: the logarithm to three decimals."""
+        """Return the suspicion timeouts for `size` nodes.
+
+        They scale with log10(size), truncated to three decimals as in Serf.
+        """
         wanted = profile.suspicion_mult - 2
         if size - 2 < wanted:
             wanted = 0
@@ -43,7 +46,7 @@ class SuspicionWindow(msgspec.Struct, frozen=True):
 
 
 class Suspicion(msgspec.Struct, eq=False):
-    """A running suspicion. `Suspicions` sets its timers."""
+    """The state kept about a member that is suspected of having failed. `Suspicions` manages the timers."""
 
     window: SuspicionWindow
     accusers: set[str]
@@ -52,26 +55,26 @@ class Suspicion(msgspec.Struct, eq=False):
     latest: float = math.inf
     """Latest time at which the suspicion times out, even without confirmations."""
     timer: CoreTimer = NO_TIMER
-    """The timer for the suspicion timeout or, after that, for the next of the last pings to the suspect."""
+    """The timer for the suspicion timeout. Once that expires, this field times the final pings to the suspect."""
     reminder: CoreTimer = NO_TIMER
-    """Repeats the accusation to the suspect."""
+    """The timer that periodically resends the suspect message to the suspect."""
     end_check: Callable[[], None] | None = None
     """Callback that cancels the running `FinalCheck` of the suspect; None if no check is running."""
 
     @property
     def deadline(self) -> float:
-        """Time at which the suspect is declared dead unless it refutes or is accused again."""
+        """Time at which the suspect is declared dead unless it refutes. Confirmations move this time earlier."""
         return min(self.started + self.window.timeout(self.confirmations), self.latest)
 
     @property
     def refused(self) -> bool:
-        """Whether the suspect's host refused a connection, so that the suspicion is short."""
+        """Whether the timeout was shortened because the suspect's host refused a connection."""
         return self.latest < math.inf
 
     def confirm(self, accuser: str) -> bool:
-        """Add an accuser. Return True, meaning rebroadcast, if it is new and more confirmations are wanted.
+        """Record that `accuser` suspects the node, and return whether to rebroadcast the suspect message.
 
-        The first accuser does not confirm the suspicion, even if the suspicion was learned from a push/pull before.
+        Each distinct accuser after the first counts as a confirmation, until there are `window.wanted` confirmations.
         """
         if self.confirmations >= self.window.wanted or accuser in self.accusers:
             return False
@@ -85,7 +88,7 @@ class Suspicion(msgspec.Struct, eq=False):
         self.timer = timer
 
     def cancel(self) -> None:
-        """Stop the timers and the final check."""
+        """Stop the timers and any pings to the suspect."""
         self.timer.cancel()
         self.reminder.cancel()
         if self.end_check is not None:

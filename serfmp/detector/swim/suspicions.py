@@ -1,12 +1,12 @@
-"""Suspicions in progress: from the first accusation of a member to its refutation or its death.
+"""Tracks members that are suspected of having failed, until they prove to be alive or are declared dead.
 
-A suspicion ends after a timeout that shrinks with each independent confirmation, as Lifeguard defines it. A suspect
-gets the accusation directly, again and again, so that it can refute although gossip misses it.
+A suspicion ends after a timeout that shrinks with each independent confirmation, as Lifeguard defines it. The suspect
+message is repeatedly sent straight to the suspect, in case gossip does not reach it.
 
-At the timeout, the *final check* pings the suspect again, by UDP and TCP. The network may have healed a moment ago, or
-only the refutation was lost. Without the check, the death would be broadcast, and all members would believe it. The
-pings carry the accusation, so a suspect that answers also refutes. While the local node is unheard (see
-`Isolation`), no member is declared dead.
+When the timeout expires, a *final check* pings the suspect again over UDP and TCP, in case the network has just
+recovered or the suspect's refutation was lost. The check matters because all members believe a death once it is
+broadcast. The pings carry the suspect message, so a suspect that answers also refutes it. While other members cannot
+hear this node (see `Isolation`), no member is declared dead.
 """
 
 from __future__ import annotations
@@ -25,44 +25,45 @@ from serfmp.wire.errors import StreamFault
 from serfmp.wire.messages import Dead, Suspect, encode
 
 REMINDERS_PER_SECOND: Final = 100
-"""Approximate cluster-wide limit on accusations per second to a suspect. A member sends up to two per probe period."""
+"""Approximate number of suspect messages per second that the whole cluster may resend to one suspect."""
 
 REMINDED_SUSPECTS: Final = 4
-"""Maximum suspect messages per resend interval that this node sends to suspects that only other members accused."""
+"""Maximum number of suspects that this node warns per probe period about other nodes' suspicions.
+
+Large clusters use a longer period.
+"""
 
 CHECKS_PER_SECOND: Final = 100
-"""Cluster-wide rate of last checks on a suspect before it is declared dead, above `SMALL_CLUSTER` members.
+"""Approximate number of members per second that ping a suspect after its timeout expires.
 
-Members delay their checks at random. Once one has declared the suspect dead, the others skip theirs.
+Clusters larger than `SMALL_CLUSTER` stagger these pings randomly. Once one member declares the suspect dead, the others
+skip theirs.
 """
 
 SMALL_CLUSTER: Final = 32
 """Largest cluster in which the members check a suspect without a random delay."""
 
 EXCHANGE_INTERVAL: Final = 1.0
-"""Minimum seconds between two exchanges of state because a suspect answered."""
+"""Minimum seconds between push/pulls that fetch a suspect's refutation."""
 
 PINGS: Final = 3
-"""Pings by UDP and by TCP in a final check, which lasts one probe timeout.
+"""Number of final pings to a suspect, sent over both UDP and TCP within one probe timeout.
 
-Each ping by TCP opens a connection, because Linux repeats the lost first packet of a connection only after a second.
+Each TCP ping uses a new connection, since Linux takes a second to retransmit a lost SYN.
 """
 
-LONG_PINGS: Final = 8
+LONG_PINGS: Final = 8  # Number of final pings to a suspect that was recently reachable only over TCP.
 LONG_CHECK_TIME: Final = 4.0
-"""Minimum seconds for the last check of a suspect recently reachable only over TCP, which sends `LONG_PINGS` pings.
+"""Minimum seconds to keep pinging a TCP-only member before declaring it dead.
 
-UDP does not reach such a member, so TCP alone decides, and needs time to retransmit lost packets.
+TCP needs this time to retransmit lost packets.
 """
 
 STREAM_LIMIT: Final[Annotated[int, Bound("the suspect is pinged by UDP only")]] = 96
-"""Maximum number of open streams with which a final check opens another one.
-
-At the limit, the last check before a suspect is declared dead sends no TCP ping.
-"""
+"""Limit on open outbound TCP connections, beyond which a timed-out suspect is pinged only over UDP."""
 
 REFUSED_TIME: Final = 0.1
-"""Minimum seconds that a suspect still has to answer by UDP after its host refused the TCP connection."""
+"""Minimum seconds to wait for a UDP ack after the suspect's host refused a TCP connection."""
 
 
 class FinalCheck:
@@ -127,7 +128,7 @@ class Suspicions:
         self.isolation = isolation
         self._own = context.config.node
         self.declare_dead: Callable[[Dead], None] = lambda _message: None
-        """Called with the dead message for a suspect (see `Membership.handle_dead`)."""
+        """Called with a `Dead` message when a suspect fails to respond in time (see `Membership.handle_dead`)."""
         self.on_verdict: Callable[[str, float], None] = lambda _name, _suspected_at: None
         """Called before the local node declares a suspect dead."""
         self.exchange_state: Callable[[NodeRow], None] = lambda _record: None
@@ -156,7 +157,10 @@ class Suspicions:
         suspicion.set_timer(self._context.timers.at(deadline, lambda: self._expire(row, suspicion), blames=True))
 
     def _remind(self, row: NodeRow, suspicion: Suspicion) -> None:
-        """Send the accusation to the suspect, now and periodically. Rate-limit it unless this node is an accuser."""
+        """Tell a member that it is suspected, now and periodically, so that it can refute the suspicion.
+
+        The messages are rate-limited if only other nodes raised the suspicion.
+        """
         context = self._context
         interval = max(context.profile.probe_interval, len(context.table) / REMINDERS_PER_SECOND)
         if self._own in suspicion.accusers or not context.is_repeated("reminder", interval / REMINDED_SUSPECTS):
@@ -193,7 +197,7 @@ class Suspicions:
             self._start_timer(row, suspicion)
 
     def _expire(self, row: NodeRow, suspicion: Suspicion) -> None:
-        """Handle a suspicion timeout with a final check. Postpone it while other members cannot hear this node."""
+        """Ping a timed-out suspect once more before declaring it dead. Postpone both while our packets seem lost."""
         context = self._context
         if self.isolation.is_unheard:
             interval = context.profile.probe_interval
@@ -205,7 +209,7 @@ class Suspicions:
             self._decide(row, suspicion, answered=False)
 
     def _decide(self, row: NodeRow, suspicion: Suspicion, answered: bool) -> None:
-        """Declare a suspect dead, unless it answered the last pings: then restart the suspicion so it can refute."""
+        """Declare a suspect dead, or restart its timeout if it answered the last pings."""
         if answered:
             self._context.count("serfmp.final_check.answered")
             self._context.note(row.name, Sign.CHECK_ANSWERED)
@@ -224,14 +228,14 @@ class Suspicions:
         self.declare_dead(Dead(row.incarnation, row.name, self._own))
 
     def fetch_refutation(self, row: NodeRow) -> None:
-        """Exchange state with a suspect that has answered: without UDP, it learns of the accusation only this way."""
+        """Exchange state with a suspect over TCP, so that it can clear the suspicion even if UDP is blocked."""
         if not self._context.is_repeated("exchange with suspect", EXCHANGE_INTERVAL):
             self.exchange_state(row)
 
     def extend(self, seconds: float = 0.0) -> None:
-        """Extend all suspicions by `seconds` and restart their final pings, because replies may have been lost.
+        """Give every suspect `seconds` more time after this agent was interrupted and may have missed replies.
 
-        The caller must postpone the suspicion timers itself.
+        The caller must also move the pending timers with `Timers.postpone_blame`.
         """
         for row in self._context.table:
             suspicion = row.suspicion

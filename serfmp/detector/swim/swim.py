@@ -29,7 +29,7 @@ from serfmp.wire.push_pull import PushPullReader
 from serfmp.wire.stream import decode_stream_message
 
 RESUME_GRACE = 5
-"""Maximum number of probe periods by which a suspend of the host postpones accusations.
+"""Maximum probe periods that failure detection pauses after the host resumes from suspend.
 
 By then, an exchange of state has shown which members are alive.
 """
@@ -38,7 +38,7 @@ RESYNC_PARTNERS = 2
 """Number of live nodes to exchange state with after this process was restarted, stalled or isolated."""
 
 PacketHandler = Callable[[Any, Endpoint, float, bool], None]
-"""A UDP message handler. Its arguments are the message, its source, its arrival time, and whether that is exact."""
+"""A UDP message handler, called as `handler(message, source, arrival_time, arrival_time_is_exact)`."""
 
 
 class Swim:
@@ -72,7 +72,7 @@ class Swim:
         }
 
     def restore(self, nodes: Iterable[SavedNode], incarnation: int) -> None:
-        """Restore the table of a dead detector: the same states, but suspicions start again."""
+        """Restore the node table after a detector restart. Suspicion timeouts start over."""
         context, local = self._context, self.local
         local.incarnation = incarnation
         for node in nodes:
@@ -118,10 +118,10 @@ class Swim:
     # --- interruptions ------------------------------------------------------------------------------------------------
 
     def stalled(self, lost: float, suspended: bool = False) -> None:
-        """Postpone accusations, because the process was stopped, or the host suspended, for `lost` seconds.
+        """Postpone failure detection after the process was stalled, or the host suspended, for `lost` seconds.
 
-        During a suspend the clock stands still, so no timer is late. But acks and refutations were lost: accusations
-        are postponed by at most `RESUME_GRACE` probe periods, to leave time for a push/pull.
+        Timers stand still during a suspend, so the delay is then capped at `RESUME_GRACE` probe periods: enough to
+        resync with a peer.
         """
         context = self._context
         postponed = min(lost, RESUME_GRACE * context.profile.probe_interval) if suspended else lost
@@ -136,7 +136,10 @@ class Swim:
         self.prober.cancel()
 
     def pressed(self, level: int, late: float, waiting: float | None) -> None:
-        """Set the CPU pressure level (0 to 3). On a change, record the lag (`late`) and PSI (`waiting`) as evidence."""
+        """Set the host's CPU pressure level (0 to 3), and record any change for `serfmp why`.
+
+        `late` is the agent's lag in seconds, and `waiting` is the kernel's CPU pressure in percent.
+        """
         if self.awareness.set_pressure(level):
             self._context.note(self._context.config.node, Sign.PRESSED, level=level, late=late, waiting=waiting)
 

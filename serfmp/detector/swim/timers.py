@@ -1,9 +1,9 @@
-"""The timers of a core.
+"""Timers for the detector's protocol logic.
 
-A timer fires once, at or after its deadline. Timers fire by deadline, then in the order in which they were set.
-A callback may set and cancel timers. A timer that *blames* may accuse a node. Such timers come last among equal
-deadlines, and fire only up to a time by which all received input was handled, so that no ack is overlooked; and
-they are all postponed when the process was stopped for a while.
+A timer fires once, at or after its deadline. Timers fire by deadline, then in the order in which they were set. A
+callback may set and cancel timers. Timers set with `blames` can mark a node suspect or dead. To avoid overlooking an
+ack, they wait until all input received before their deadline is handled. They fire last among equal deadlines, and are
+postponed after a process stall.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class CoreTimer:
         self.callback = callback
 
     def cancel(self) -> None:
-        """Prevent the callback. Allowed at any time, also after the timer fired."""
+        """Cancel the timer. This is safe even if the timer has already fired."""
         self.callback = None
 
 
@@ -34,7 +34,7 @@ _Heap = list[tuple[float, int, CoreTimer]]
 
 
 class Timers:
-    """The timer queue of the detector core. Timers that may accuse a node can be held back separately."""
+    """A timer queue in which failure detection timers can be delayed independently of the others."""
 
     def __init__(self) -> None:
         self._plain: _Heap = []
@@ -42,7 +42,11 @@ class Timers:
         self._number = 0
 
     def at(self, deadline: float, callback: Callable[[], None], blames: bool = False) -> CoreTimer:
-        """Call back at `deadline`. `blames`: the callback may accuse a node."""
+        """Schedule `callback` to run at `deadline`.
+
+        Set `blames` if the callback may mark a node suspect or dead. Such a timer waits until all earlier input is
+        handled.
+        """
         timer = CoreTimer(deadline, callback)
         self._number += 1
         heapq.heappush(self._blaming if blames else self._plain, (deadline, self._number, timer))
@@ -55,15 +59,19 @@ class Timers:
 
     @property
     def may_blame(self) -> bool:
-        """Whether any timer that may accuse a node is set, due or not."""
+        """Whether any failure detection timer, such as a probe timeout, is pending."""
         return _first(self._blaming) < math.inf
 
     def blame_due(self, now: float) -> bool:
-        """Return whether a timer that may accuse a node is due."""
+        """Return whether a failure detection timer is due."""
         return _first(self._blaming) <= now
 
     def fire(self, now: float, blame_until: float) -> None:
-        """Fire all timers due at `now`. Timers that may accuse a node fire only if they are due at `blame_until`."""
+        """Run the timers that are due at `now`.
+
+        `blame_until` is the time up to which all input has been handled. Failure detection timers with a later deadline
+        wait, so that no ack is overlooked.
+        """
         blame_until = min(blame_until, now)
         while True:
             plain, blaming = _first(self._plain), _first(self._blaming)
@@ -79,7 +87,7 @@ class Timers:
                 callback()
 
     def postpone_blame(self, seconds: float) -> None:
-        """Postpone all timers that may accuse a node."""
+        """Postpone all failure detection timers, such as probe timeouts, by `seconds`."""
         for _, _, timer in self._blaming:
             timer.deadline += seconds
         self._blaming = [(timer.deadline, number, timer) for _, number, timer in self._blaming]

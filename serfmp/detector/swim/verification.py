@@ -1,9 +1,9 @@
-"""Verification of alive messages: which ones are accepted at all, and which ones the member has to confirm.
+"""Rejects invalid alive messages, and checks doubtful ones with the member that they describe.
 
-An alive message with another address may come from a second node with the same name. A message with an incarnation far
-above the known one may be forged. In both cases the member is pinged at its known address first. An alive message of
-the member itself, from that address, ends the verification. Otherwise `Verifications` calls `decide` after
-`ANSWER_TIME`, with whether the ping was answered.
+A message that changes a member's address may come from a second node with the same name. A message with an implausibly
+high incarnation may be forged. In both cases the member is first pinged at its known address. An alive message from
+that address overrides the doubtful one. Otherwise the outcome depends on whether the ping is answered (see
+`Verifications.start`).
 """
 
 from __future__ import annotations
@@ -20,29 +20,33 @@ from serfmp.wire.messages import VERSIONS_LENGTH, Alive, Suspect, encode, versio
 from serfmp.wire.networks import Networks
 
 ANSWER_TIME: Final = 0.5
-"""Seconds that a member has to answer; less if the profile's probe timeout is shorter."""
+"""Timeout in seconds for a verification ping, capped by the profile's probe timeout."""
 
 SILENT_PINGS: Final = 4
-"""Unanswered pings, each sent twice, after which a suspected member counts as silent. They take up to 2 seconds."""
+"""Number of unanswered pings after which a suspected member counts as gone from its known address.
+
+The whole series takes up to 2 seconds.
+"""
 
 LONGEST_VERIFICATION: Final = 10
-"""Maximum probe intervals to ping a member whose address is disputed. If silent but still alive, it keeps its name.
+"""Maximum number of probe periods to keep pinging a member after a node at another address claims its name.
 
-Other members can evidently reach it. After a local suspend, a probe can take 8 intervals to show that.
+A member that is not suspected by then keeps its name, since others can evidently reach it. The limit allows for one
+slow probe, which can take 8 periods after the host was suspended.
 """
 
 VERIFICATION_INTERVAL: Final = 1.0
-"""Minimum seconds between two verifications of one member, so that forged messages cost a ping per second."""
+"""Minimum seconds between verifications of one member. This limits the pings that forged messages can trigger."""
 
 VERIFICATION_LIMIT: Final[Annotated[int, Bound("further reports are ignored", "serfmp.claim.refused")]] = 64
-"""Maximum number of members that are pinged because others report another address or incarnation."""
+"""Maximum number of members being pinged concurrently to verify a reported change of address or incarnation."""
 
 NETWORK_LOG_INTERVAL: Final = 10.0
 """Minimum seconds between two log lines about members outside `allowed_networks`."""
 
 
 class Verifications:
-    """The verifications in progress, at most one for each member."""
+    """Pings members to verify doubtful claims about their address or incarnation."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -53,7 +57,7 @@ class Verifications:
         return len(self._running)
 
     def __contains__(self, name: str) -> bool:
-        """Return whether a member is being verified."""
+        """Return whether this member is being pinged to verify a claim about its address or incarnation."""
         return name in self._running
 
     def start(
@@ -64,10 +68,13 @@ class Verifications:
         *,
         patient: bool = False,
     ) -> bool:
-        """Ping a member at its known address, with an optional accusation to refute. Return whether this started.
+        """Ping a member to verify a claim about it. Return False if rate or concurrency limits prevent this.
 
-        `decide(answered)` is called later, unless the member refutes first. Set `patient` for a member that has
-        answered before, to give it more pings. If it stays silent but is not suspected or gone, `decide` is not called.
+        Any `accusation` accompanies the ping. `decide(answered)` is called with the result, unless the member announces
+        itself first.
+
+        Set `patient` for a member that has answered before. The member then gets more pings, and `decide(False)` is
+        called only if the failure detector also considers it suspect or gone.
         """
         context, name = self._context, row.name
         if name in self._running or context.is_repeated(f"verification {name}", VERIFICATION_INTERVAL):
@@ -117,19 +124,22 @@ class Verifications:
         return True
 
     def end(self, name: str) -> None:
-        """End the verification of this member, if there is one, without a decision."""
+        """Stop pinging the named member, without calling its `decide` callback."""
         sent = self._running.pop(name, None)
         if sent is not None:
             self._context.forget_ping(sent)
 
     def cancel(self) -> None:
-        """End all verifications: the answers to their pings may be lost."""
+        """Abandon all pending verification pings, because their acks may have been lost."""
         for name in list(self._running):
             self.end(name)
 
 
 class AliveFilter:
-    """Rejects alive messages with incompatible versions, invalid names, or addresses outside `allowed_networks`."""
+    """Rejects alive messages with missing or incompatible protocol versions.
+
+    It also enforces `validate_node_names` and `allowed_networks`, if set. The local address is always allowed.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -138,10 +148,9 @@ class AliveFilter:
         self._networks = Networks(allowed) if allowed else None
 
     def accepts(self, message: Alive) -> bool:
-        """Return whether a message may be applied. If not, count and log it.
+        """Return whether an alive message has acceptable protocol versions, name and address. Log rejections.
 
-        No exchange of state admits a node with incompatible versions. If it got into the table, all exchanges would
-        fail.
+        A single node with incompatible versions in the table would make every push/pull fail.
         """
         config, versions, fault = self._context.config, message.versions, ""
         if len(versions) < VERSIONS_LENGTH:
@@ -169,7 +178,7 @@ class AliveFilter:
 
 
 def find_incompatible(nodes: Mapping[bytes, str]) -> str:
-    """Return an error about a node whose protocol version another does not support, or "" if all are compatible.
+    """Check that all nodes support each other's protocol versions. Return an error message, or "" if they do.
 
     `nodes` contains the name of one node for each combination of versions.
     """
