@@ -1,1 +1,1 @@
-"""Runs event handlers: queues, ledger, executors. Depends on `serfmp.process` and lower layers."""
+"""Queues and runs event handlers. Depends on `serfmp.process` and lower layers."""

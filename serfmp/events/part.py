@@ -1,4 +1,7 @@
-"""The interface between a worker and a feature. `serfmp.features` determines which parts a worker has."""
+"""Defines `WorkerPart`, the interface through which a feature plugs into a worker process.
+
+`serfmp.features` determines which plug-ins each worker loads.
+"""
 
 from __future__ import annotations
 
@@ -30,21 +33,24 @@ class WorkerAccess(NamedTuple):
     parts: Mapping[type, Any]
     """The `WorkerPart` instances created so far, by class."""
     subscribe: Callable[[], None] = lambda: None
-    """Updates the subscriptions. A `WorkerPart` calls it after changing `tables` or `on_frame` between reloads."""
+    """Tells the detector which tables and membership updates the worker needs.
+
+    A `WorkerPart` must call this after changing its `tables` or `on_frame`, except during a reload.
+    """
 
 
 class WorkerPart:
     """A feature's plug-in for a worker. It is created at startup or by a reload, and lives until the worker exits."""
 
     tables: Sequence[TableReceiver] = ()
-    """Local copies of the detector process's tables that this feature needs. `change_handlers` may change them."""
+    """The detector tables that this plug-in subscribes to. `change_handlers` may replace the list."""
     on_frame: Callable[[frames.Frame], None] | None = None
     """Callback for membership changes and for responses to the worker's queries."""
     queries: Mapping[str, Callable[[QueryReceived], None]] = {}
     """Functions that handle queries instead of the configured handlers, by query name."""
 
     def __init__(self, worker: WorkerAccess) -> None:
-        """Initialize the part from the current configuration and handlers."""
+        """Initialize this worker extension from the current configuration and handlers."""
 
     def configure(self) -> None:
         """Apply a configuration change."""
@@ -53,11 +59,11 @@ class WorkerPart:
         """Apply a change to the worker's handlers."""
 
     def find_last_event(self, _spec: HandlerSpec, _question: RunHandler, /) -> HandlerEvent | None:
-        """Return the event that `serfmp handlers run` should repeat for a handler, if this feature keeps one."""
+        """Return the event that `serfmp handlers run` should replay, if this plug-in stores one."""
         return None
 
     def complete_event(self, event: HandlerEvent, /) -> HandlerEvent:
-        """Add this feature's data to an event given to `serfmp handlers run`. May raise `UserError`."""
+        """Fill in details, such as service instances, for a manually triggered event. May raise `UserError`."""
         return event
 
     def count_backlog(self, _identity: str, /) -> RunCounts | None:
@@ -65,13 +71,13 @@ class WorkerPart:
         return None
 
     def cancel_backlog(self, _identity: str, /, *, keeps_queue: bool) -> None:
-        """Drop a handler's unsubmitted runs; with `keeps_queue`, only its retries.
+        """Drop a handler's runs that have not reached the dispatcher yet. With `keeps_queue`, drop only retries.
 
-        The dispatcher then cancels the runs that were already submitted.
+        The dispatcher then cancels the runs that it already has.
         """
 
     def list_unapplied(self, _identity: str, /) -> list[str]:
-        """Return the events, such as `value:KEY`, that a handler has not applied because its runs were cancelled."""
+        """Return the events, such as `value:KEY`, that a handler missed because of cancelled runs."""
         return []
 
     def stop(self) -> None:

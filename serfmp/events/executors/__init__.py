@@ -13,7 +13,7 @@ from serfmp.model.handler_specs import HandlerSpec
 
 
 class ShortageError(SerfmpError):
-    """The host lacks descriptors, processes or memory for any run. A later attempt may succeed."""
+    """No handler can start, because the host is out of file descriptors, processes or memory. A retry may succeed."""
 
 
 class StartError(SerfmpError):
@@ -21,13 +21,13 @@ class StartError(SerfmpError):
 
 
 class Run(Protocol):
-    """A run that has not ended."""
+    """A handler execution in progress."""
 
     pid: int
     """The pid of the run's process group leader; 0 if the run has no process."""
 
     def progress(self) -> Result:
-        """Return the output and the duration until now."""
+        """Return the output and elapsed time so far."""
 
     def stop(self, grace: float, reason: str, /) -> None:
         """Ask the run to stop, and kill it after `grace` seconds. `reason` is logged after the handler's name."""
@@ -38,7 +38,7 @@ class DetachableRun(Protocol):
     """A `Run` whose work continues after the agent exits."""
 
     has_id: bool
-    """Whether the next agent can reattach to the run, so that this agent need not wait for it."""
+    """Whether the agent can reattach to the run after a restart, so shutdown need not wait."""
 
     def detach(self) -> None:
         """Stop tracking the run and report its result immediately, but let its work continue."""
@@ -46,14 +46,14 @@ class DetachableRun(Protocol):
 
 @runtime_checkable
 class SuspendableRun(Protocol):
-    """A `Run` whose processes share the agent's terminal."""
+    """A `Run` that can tell whether its processes are suspended, as happens when they try to read from the terminal."""
 
     def is_suspended(self) -> bool:
-        """Return whether a signal has suspended one of its processes."""
+        """Return whether any of the run's processes is suspended."""
 
 
 class PreparedRun:
-    """Base of a `Run` that may have to wait for its process. The wait does not count for its timeout."""
+    """Base class for runs that wait for a free handler process before their timeout starts."""
 
     def __init__(self) -> None:
         self.on_begin: list[Callable[[], None]] | None = []
@@ -61,7 +61,10 @@ class PreparedRun:
 
 
 def after_begin(run: Run, callback: Callable[[], None]) -> None:
-    """Call `callback` when a run starts its work: immediately for most runs, never if the run finishes first."""
+    """Call `callback` when the run starts executing, usually immediately.
+
+    A run aborted while waiting never calls it.
+    """
     if isinstance(run, PreparedRun) and run.on_begin is not None:
         run.on_begin.append(callback)
     else:

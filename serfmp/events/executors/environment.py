@@ -1,11 +1,12 @@
-"""The environment of scripts.
+"""Decides which environment variables a handler script receives.
 
-If a handler lists variables (`env`), its scripts get exactly these variables of the agent, including secret ones.
-Otherwise handlers in string form get all variables, as in Serf. Handlers in object form, and all handlers with
-`withhold_secrets`, lack the variables whose names look like secrets. No pattern finds every secret, so only the list is
-safe. Variables of the handler's file (`env_file`) replace those of the agent, and variables of the event replace both.
+A handler with an `env` allowlist inherits exactly those variables from the agent, even secret ones. Without an
+allowlist, a handler configured as a string (`user:deploy=run.sh`) inherits all variables, as in Serf. Variables whose
+names look like secrets are removed if the handler is configured as a JSON or TOML object, or if `withhold_secrets` is
+set. Matching by name can miss secrets, so only an allowlist is safe.
 
-The agent never adds its key to an environment, and its RPC token only for handlers that render a file.
+The handler's `env_file` overrides inherited variables, and the event's variables override both. The agent never adds
+its encryption key, and gives the RPC token only to template handlers.
 
 `PWD` is always set correctly, because not every program is started by a shell.
 """
@@ -21,7 +22,7 @@ from serfmp.model.run_policy import RunPolicy
 from serfmp.system.commands import IS_SH, NEEDED_VARIABLES, variable_name
 
 SECRET_PARTS: Final = b"CREDENTIAL DATABASE_URL KEY MYSQL_PWD PASSWD PASSWORD SECRET SERF_RPC_AUTH TOKEN".split()
-"""Substrings that mark a variable name as secret. `PWD` must not match, because scripts need it."""
+"""Substrings that mark a variable name as secret. Do not add `PWD`: scripts need that variable."""
 
 
 class AgentEnvironment:
@@ -64,7 +65,10 @@ def _is_secret(name: bytes) -> bool:
 
 
 def _directory(named: bytes) -> bytes:
-    """Return the working directory, as the path `named` if that refers to it; empty if it was removed."""
+    """Return the path of the working directory, or b"" if it was deleted.
+
+    `named` is the value of `$PWD`. It is used if correct, which preserves symlinks.
+    """
     with suppress(OSError):
         if named.startswith(b"/") and os.path.samefile(named, b"."):  # noqa: PTH121  bytes
             return named

@@ -1,7 +1,7 @@
 """Reads the `env_file` of a handler: the format of systemd's `EnvironmentFile=`, with optional `export` prefixes.
 
-People also write such files for a shell or for other programs, which read some lines differently. Such a line keeps
-systemd's meaning and gets a warning, as does each line that is ignored. Warnings never quote values.
+A file written for a shell or another tool may contain lines that mean something else to systemd. We parse those lines
+as systemd does, and warn about them. Ignored lines also cause a warning. Warnings never include a variable's value.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ _LINE: Final = (
 )
 """Matches an assignment with a single-quoted, double-quoted or unquoted value, or any other non-comment line.
 
-A value without quotes always matches, so each line is read only once, whatever a file contains."""
+The unquoted alternative always matches, which prevents catastrophic backtracking.
+"""
 
 _EXPANSION: Final = r"(?<!\\)\$[A-Z_{(]"
 

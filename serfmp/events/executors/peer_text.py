@@ -1,7 +1,7 @@
 """Prevents command injection by other members on Windows.
 
-`cmd` replaces `%SERF_USER_EVENT%` before it parses a line, and any member chooses that text. So the configuration gets
-a warning, and a run is refused if the text is more than a plain word.
+`cmd.exe` expands variables such as `%SERF_USER_EVENT%` before it parses a line, and any member can set their values.
+The agent warns about handlers that use these variables, and runs them only if the value has no special characters.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _VARIABLES: Final = {
     "SERF_QUERY_NAME": EventKind.QUERY,
     "SERF_VALUE_KEY": EventKind.VALUE,
 }
-"""The variables whose values other members control, as they do standard input."""
+"""The environment variables whose values other cluster members control. Members also control standard input."""
 
 _SPECIAL: Final = rb"[^A-Za-z0-9_.:/+@-]"
 """Matches characters that are unsafe for `cmd`, including separators: with the event name `1==1 shutdown`, `if
@@ -32,7 +32,10 @@ REMEDY: Final = (
 
 
 def find_risk(spec: HandlerSpec, directory: str = "") -> str:
-    """Describe where a handler lets `cmd` parse text from other members, or return "". Reads its batch file."""
+    """Describe where other members could inject `cmd.exe` commands into a Windows handler; "" if nowhere.
+
+    Reads from disk any batch file that the handler runs.
+    """
     places = _find_places(spec, _open_variables(spec), own_environment(), directory)
     return f"cmd would execute text from other members at {places[0][1]}" if places else ""
 
@@ -49,7 +52,10 @@ def find_refusal(spec: HandlerSpec, environment: Mapping[bytes, bytes], stdin: b
 
 
 def _open_variables(spec: HandlerSpec) -> list[str]:
-    """Return the environment variables whose values other members can choose despite the handler's event filters."""
+    """Return the handler's environment variables that other members can set to arbitrary text.
+
+    A filter such as `user:deploy` fixes the event name, which excludes that variable.
+    """
     return [
         name
         for name, kind in _VARIABLES.items()

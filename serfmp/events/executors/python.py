@@ -1,11 +1,9 @@
-"""Runs Python handlers in hosts: processes that import a module once, and then serve one call after another.
+"""Runs Python handlers in long-lived subprocesses, called hosts, that import a module once and serve many calls.
 
-This module decides which `HostPool` a run belongs to, with which code, and how hosts are started. A pool decides which
-host gets a call (`python_pool`), and `python_host` is the worker's side of one host.
+This module starts those subprocesses and assigns each run to a `HostPool`. Events queued before a reload run the new
+code.
 
-An invocation queued before a reload runs the handler's current function.
-
-The `output` of a result is what the function has returned. All that it has printed is in `errors`.
+A result's `output` is the function's return value. Anything printed goes to `errors`.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ IDLE_HOSTS: Final[Annotated[int, Bound("the one that has been idle longest exits
 """Maximum number of idle Python handler processes per worker."""
 
 EARLY_STARTS: Final = 4
-"""Maximum number of pre-started hosts that import concurrently. More would delay each other past `import_timeout`."""
+"""Maximum number of handler processes to preload concurrently. More could slow imports past `import_timeout`."""
 
 
 class PythonExecutor:
@@ -63,7 +61,7 @@ class PythonExecutor:
         self._removed: dict[str, LoadedModule] = {}
         """The modules most recently removed by a reload. Their handlers may still have queued events."""
         self._handlers: dict[str, HandlerSpec] = {}
-        """The handlers by identity, as of the last reload."""
+        """The currently configured handlers, keyed by `HandlerSpec.identity`."""
 
     def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> PythonRun:
         """Send an invocation to an idle handler process, or queue it until a process is available."""
@@ -86,7 +84,7 @@ class PythonExecutor:
         return run
 
     def retain(self, specs: Collection[HandlerSpec]) -> None:
-        """Shut down outdated or spare idle processes. Pre-start processes for health checks and query handlers."""
+        """Shut down unneeded processes, and start processes for the health checks and query handlers in `specs`."""
         self._follow_reload()
         current = [self._handlers[spec.identity] for spec in specs if spec.identity in self._handlers]
         wanted = set(map(_pool_key, current))
@@ -100,7 +98,7 @@ class PythonExecutor:
         self._start_early([spec for spec in current if _starts_early(spec)])
 
     def is_loading(self, spec: HandlerSpec) -> bool:
-        """Return whether the handler's pre-started host process is still importing, or waiting to be started."""
+        """Return whether preloading of the handler's module is pending or in progress."""
         current = self._handlers.get(spec.identity)
         if current is None or not _starts_early(current):
             return False
@@ -226,7 +224,7 @@ def _choose_nice(spec: HandlerSpec, module: LoadedModule) -> int:
 
 
 def _starts_early(spec: HandlerSpec) -> bool:
-    """Return whether a handler is a check, or can get queries."""
+    """Return whether to start a handler's process in advance. Health checks and query handlers need this."""
     return not spec.patterns or any(pattern.kind in {None, EventKind.QUERY} for pattern in spec.patterns)
 
 

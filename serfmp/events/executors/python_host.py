@@ -1,11 +1,11 @@
-"""The worker's side of one process (host) that runs Python handlers: its socket, its output and its termination.
+"""Lets a worker control one process that runs Python handlers (a *host*).
 
-A host is starting, idle or in a call. To retire it, the worker closes the socket, and kills it if it does not exit.
-However a host has ended, the programs that are left in its process group then get SIGTERM, and SIGKILL after `grace`.
+A host is starting, idle or running a call. To shut a host down, the worker closes the socket, then kills the process if
+necessary. After any exit, subprocesses left in the host's process group get SIGTERM, and SIGKILL after `grace` seconds.
 
-An interruption signals only the host and the programs of the current call. The host is retired afterwards, because the
-exception may have left any object half changed. It is kept if it is shared with other handlers, or still has
-subprocesses or asyncio tasks from earlier calls.
+When a call times out or is cancelled, the worker signals only the host and the subprocesses that this call started. The
+signal raises an exception, which may leave objects inconsistent, so the host is normally shut down afterwards. The host
+keeps running only if it is shared with other handlers, or still has subprocesses or asyncio tasks from earlier calls.
 """
 
 from __future__ import annotations
@@ -47,13 +47,16 @@ EXIT_TIME: Final = 2.0
 """Seconds that a handler process gets to run its `host_end` and `atexit` hooks and exit before it is killed."""
 
 START_TIME: Final = 1.0
-"""Seconds for the start of the interpreter, which `import_timeout` does not include."""
+"""Seconds allowed for interpreter startup, in addition to `import_timeout`."""
 
 UNWIND_TIME: Final = 1.0
 """Seconds that a handler function gets to return after the subprocess it was waiting for was killed."""
 
 LAST_READS: Final = 64
-"""Maximum socket reads after the host exits: enough to empty the buffer, which a forked process could keep filling."""
+"""Maximum number of reads to drain a handler process's socket after the process exits.
+
+Without a limit, a child forked by the handler could keep writing forever.
+"""
 
 Variables = dict[bytes, bytes] | None
 """The variables of an `env_file`; None without such a file."""
@@ -65,7 +68,7 @@ _GARBAGE: Final = "it wrote to the file descriptor that its handler process uses
 
 
 class Interruption(msgspec.Struct):
-    """The interruption of one handler call. The call owns the subprocesses started between `since` and `until`."""
+    """The interruption of one handler call. Only subprocesses started between `since` and `until` are stopped."""
 
     host: Group
     since: Moment
@@ -73,7 +76,7 @@ class Interruption(msgspec.Struct):
     """Why the call is interrupted, as a prefix for log lines; empty to log nothing."""
     spares_host: bool = False
     until: Moment | None = None
-    """When the handler process began its next call; None until then."""
+    """When the next handler call began, if any. Later subprocesses are left running."""
     programs: list[Program] = []
     """The subprocesses that the interrupted call started, as of the last scan."""
 
@@ -96,7 +99,7 @@ class Interruption(msgspec.Struct):
         return self.since < program.origin and (self.until is None or program.origin <= self.until)
 
     def is_survived(self, flags: int) -> bool:
-        """Return whether the host process is kept after the interruption, given the flags of its reply."""
+        """Return whether the interrupted handler process can be reused. `flags` comes from that process's reply."""
         # Without the first flag the signal came after the call, and may be ending the host.
         return bool(flags & WAS_INTERRUPTED and (self.spares_host or flags & HAS_TASKS))
 
@@ -120,7 +123,7 @@ class HostProcess:
         self.started_at = self.used_at = child.loop.clock()
         self.runs = 0
         self.failures: Counter[str] = Counter()
-        """Failed calls in a row, by the identity of the handler."""
+        """The number of consecutive failed calls per handler."""
         self.is_idle = False
         self.is_starting = True
         self._is_working = False
@@ -136,7 +139,7 @@ class HostProcess:
         """Callback for the result of the module import or the current handler call."""
         self._on_gone: Callable[[bool], None] | None = None
         self._handler = title
-        """The handler name under which the host's `logging` messages are logged."""
+        """The handler name shown in the agent's log for `logging` messages from this process."""
         self._limit = policy.output_limit
         self._began_at = self.started_at
         self._began = clock.read()
@@ -146,7 +149,7 @@ class HostProcess:
         self._import_timer: Timer | None = None
         self._import_fault = ""
         self._interruption: Interruption | None = None
-        """The interruption of the last call."""
+        """Tracks the attempt to stop the latest handler call; None if that call was not interrupted."""
         self._kills_at = 0.0
         """When the subprocesses of an interrupted call are due for SIGKILL."""
         self.is_retired = False
@@ -154,13 +157,20 @@ class HostProcess:
         self._open(spawn)
 
     def await_import(self, on_import: Callable[[Result], None], on_gone: Callable[[bool], None]) -> None:
-        """Call `on_import` after the import, unless the host is retired first. Call `on_gone(was_retired)` at exit."""
+        """Register callbacks for when the process has imported its module, and when it exits.
+
+        `on_import` is never called if `retire` stops the process during the import. `on_gone` receives True if `retire`
+        was called.
+        """
         self._on_reply, self._on_gone = on_import, on_gone
         seconds = self._child.config.import_timeout
         self._import_timer = self._loop.call_later(seconds + START_TIME, partial(self._end_import, seconds))
 
     def send(self, message: bytes) -> bool:
-        """Start sending a message. Return False if the host definitely did not receive it, because it has exited."""
+        """Start sending a message to the handler process.
+
+        Return False if the process has exited and certainly received nothing. True does not guarantee delivery.
+        """
         # Before the host can start a program for this call.
         began = self._clock.read()
         try:
@@ -176,7 +186,7 @@ class HostProcess:
         return True
 
     def begin(self, handler: str, limit: int, on_end: Callable[[Result], None]) -> None:
-        """Wait for the reply to the call that was just sent. `limit` is the number of bytes of output to keep."""
+        """Start tracking the call just sent. `on_end` gets the result, with up to `limit` bytes of output."""
         if self._interruption is not None:
             self._interruption.until, self._interruption = to_moment(self._began), None
         self.runs += 1
@@ -377,7 +387,7 @@ class HostProcess:
         size: int = 0,
         signal: int = 0,
     ) -> None:
-        """Report the result of the import or the call, if one is running."""
+        """Complete any pending module import or handler call with this result."""
         on_reply, self._on_reply = self._on_reply, None
         if on_reply is None:
             return
@@ -422,6 +432,6 @@ class HostProcess:
 
 
 def frame(message: protocol.Setup | tuple[str, protocol.Call]) -> bytes:
-    """Encode a message for a host process, with a length prefix."""
+    """Encode a length-prefixed message for a handler process."""
     data = marshal.dumps(message, protocol.MARSHAL_VERSION)
     return protocol.LENGTH.pack(len(data)) + data

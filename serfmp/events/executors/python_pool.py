@@ -1,14 +1,15 @@
-"""The hosts of one Python handler, or the shared host of a module, and the calls that wait for them.
+"""A pool of processes (*hosts*) that serves the calls of one Python handler or module.
 
-An event or query handler has at most as many hosts as its `concurrency`, and a retired host counts until it has exited.
-So with one host all calls see the same variables, and a new host can take over the port or the lock of the old host.
+An event or query handler has at most `concurrency` hosts, including hosts that are still shutting down. So with a
+concurrency of 1, all calls share the same globals, and a replacement host can reuse its predecessor's port or lock.
 
-A call is sent to one host only: if that dies, the run has failed, and only `retries` repeat it. A failed import fails
-the run that has waited longest.
+If a host dies during a call, the run fails, and is repeated only if the handler sets `retries`. If an import fails, so
+does the oldest waiting run.
 
-A host is retired after a reload or a change of its `env_file`, on reaching `max_runs`, `max_memory` or `max_failures`,
-and before a retry, as a library may cache a dead connection. The spare hosts of a past burst are retired after
-`SPARE_TIME`, unless the pool gets queries: those of the next burst would expire during the imports.
+A host is replaced after a reload, when its `env_file` changes, or on reaching `max_runs`, `max_memory` or
+`max_failures`. Retries also get a new host, because a library may cache a dead connection. Extra hosts started under
+load exit after `SPARE_TIME` idle seconds. Pools that serve queries are exempt from this timeout, because queries would
+expire while new hosts start.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ if TYPE_CHECKING:
     from serfmp.process.loop import Timer
 
 IMPORT_PAUSE: Final = 1.0
-"""Seconds to wait after a failed import before the next one, so that queued events survive a transient failure."""
+"""Seconds between import attempts. Each failure consumes a queued event, so rapid retries would empty the queue."""
 
 EARLY_PAUSE: Final = 30.0
-"""Seconds for which no host process is pre-started after one has failed before its first call."""
+"""Seconds for which preloading is disabled after a handler process fails before its first call."""
 
 SPARE_TIME: Final = 30.0
 """Idle seconds after which a spare handler process exits, so that it stops using memory and process quota."""
@@ -66,7 +67,7 @@ class PythonRun(PreparedRun):
         self.host: HostProcess | None = None
         self.is_withdrawn = False
         self.not_before = pool.clock() if invocation.attempt else 0.0
-        """Only a host started at or after this time may take the call, so that a retry gets a fresh process."""
+        """Only a process started at or after this time may take the call, so retries get fresh processes."""
         self._pool = pool
         self._on_end = on_end
         self._interruption: Interruption | None = None
@@ -97,7 +98,7 @@ class PythonRun(PreparedRun):
         await_end(loop, interruption, max(0.0, self._kills_at - loop.clock()), self._warn, on_gone)
 
     def progress(self) -> Result:
-        """Return what the call has printed, and its duration until now."""
+        """Return the call's output and elapsed time so far."""
         return self._result or (self.host.progress() if self.host else Result())
 
     def is_suspended(self) -> bool:
@@ -119,9 +120,10 @@ class PythonRun(PreparedRun):
 
 
 class HostPool:
-    """Assigns Python handler calls to a pool of processes (hosts).
+    """Assigns Python handler calls to a pool of processes, called hosts.
 
-    `start_host(spec, variables)` starts a process, or raises `ShortageError` or `StartError`.
+    The constructor takes a `start_host(spec, variables)` callback, which must start a process or raise `ShortageError`
+    or `StartError`.
     """
 
     def __init__(self, child: Child, start_host: Callable[[HandlerSpec, Variables], HostProcess]) -> None:
@@ -134,14 +136,14 @@ class HostPool:
         self.file_reads = 0
         """Number of `env_file` reads in progress, for runs or for pre-starting processes."""
         self._waiting: deque[PythonRun] = deque()
-        """The runs waiting for a process. The worker's concurrency limit and the number of health checks bound them."""
+        """Runs waiting for a process. The length is limited by worker concurrency and the number of health checks."""
         self._is_wanted = True
         self._pause: Timer | None = None
         self._early_after = 0.0
         self.had_turn = False
         """Whether the executor has tried to pre-start a process for this pool."""
         self.gets_queries = False
-        """Whether the pool has been given a query. If so, its spare processes are kept."""
+        """Whether the pool has ever received a Serf query."""
 
     @property
     def is_unused(self) -> bool:
@@ -149,7 +151,7 @@ class HostPool:
         return not (self.hosts or self._waiting or self.file_reads)
 
     def submit(self, run: PythonRun) -> None:
-        """Send a run to an idle process, or queue it. Raise `ShortageError` or `StartError`."""
+        """Send a run to an idle process, or queue it. Raise `ShortageError` or `StartError` if spawning fails."""
         # Nearly all calls find an idle host, and the dispatcher has just looked at their deadline.
         if not self._waiting and (host := self._find_host(run)) and self._give(run, host):
             return
@@ -162,7 +164,10 @@ class HostPool:
                 raise
 
     def submit_later(self, run: PythonRun) -> None:
-        """Submit a run after `Executor.start` has returned, so errors become its result instead of being raised."""
+        """Queue a run, and report any failure to start through the run's result.
+
+        Use this method instead of `submit` after `Executor.start` has returned, when no caller can catch exceptions.
+        """
         self._waiting.append(run)
         self._go_on()
 
@@ -174,7 +179,10 @@ class HostPool:
         self._loop.call_soon(partial(run.end, Result(error=error)))
 
     def review(self, *, is_wanted: bool) -> None:
-        """Shut down outdated or unneeded processes that are not in a call. Retry starts that lacked resources."""
+        """Shut down outdated or unneeded processes, unless they are running a call.
+
+        Also try again to start processes that a resource shortage had blocked.
+        """
         self._is_wanted = is_wanted
         for host in self.hosts:
             is_needed = host.load_id == self.child.config.load_id and (is_wanted or self._waiting)
@@ -185,9 +193,10 @@ class HostPool:
         self._go_on()
 
     def retire_spares(self, kept: int) -> None:
-        """Shut down processes idle for `SPARE_TIME`, except the oldest `kept` and those with background work.
+        """Shut down processes that have been idle for `SPARE_TIME` and have no background work.
 
-        A pool that gets queries keeps all its processes.
+        The oldest `kept` processes are exempt. So are pools serving queries, which would expire while new processes
+        start.
         """
         if self.gets_queries:
             return
@@ -200,11 +209,11 @@ class HostPool:
                     host.retire()
 
     def lacks_host(self, count: int) -> bool:
-        """Return whether the pool has fewer than `count` processes, and may pre-start one now."""
+        """Return whether another process should be started now to reach `count` processes."""
         return len(self.hosts) + self.file_reads < count and self.clock() >= self._early_after
 
     def start_early(self, spec: HandlerSpec, variables: Variables) -> None:
-        """Pre-start a host process before any run needs it."""
+        """Start a handler process before any run needs it."""
         if self._is_wanted and len(self.hosts) < _capacity(spec):
             try:
                 self._add_host(spec, variables)

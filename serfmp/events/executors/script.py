@@ -1,10 +1,10 @@
 """Runs commands and renderers, each as a process group. Nothing here blocks.
 
-A run ends when the script's own process has exited and its output is closed. If other processes keep the output open,
-the run ends `OUTPUT_WAIT` after the exit: a filter such as `tee` has written by then, and a daemon never closes it.
-What a daemon wrote after the exit is dropped, except behind a filter, where it looks like the script's last lines.
+A run ends when the script's own process has exited and its output is closed. If background processes keep the output
+open, the run waits at most `OUTPUT_WAIT` seconds for them. This lets `tee` finish in `exec > >(tee LOG)`, without
+waiting forever for a daemon. Output relayed by such a program (a *filter*) is kept. A daemon's late output is dropped.
 
-A run that the agent has stopped ends with its last process (`serfmp.events.executors.stopping`).
+If the agent stops a script, the run ends when the script's last process exits (`serfmp.events.executors.stopping`).
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class ScriptExecutor:
         self._child = child
         self._children = children
         self._environments = {flag: AgentEnvironment(own_environment(), flag) for flag in (False, True)}
-        """The environments, by whether they withhold secrets."""
+        """Maps True to the environment without secrets, and False to the full environment."""
 
     def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> Script:
         """Start a script."""
@@ -129,7 +129,10 @@ class ScriptExecutor:
         return BackgroundThread(self._child.loop, "files of scripts")
 
     def _find_cause(self, spec: HandlerSpec, path: bytes, result: Result, on_end: Callable[[Result], None]) -> None:
-        """Check a failed script's files for why it could not start. Call `on_end` with the result and any cause."""
+        """Diagnose why a script could not start, for example because its program is missing.
+
+        Then call `on_end` with the result, including any explanation found.
+        """
         waiting = [on_end]
 
         def examine() -> Result:
@@ -173,8 +176,8 @@ class ScriptExecutor:
 class Script:
     """A running script. The constructor starts it, and raises `OSError` or `ValueError` if that fails.
 
-    The caller passes the process's exit code to `on_exit`. `given` is the script's standard input, and `nice` is the
-    agent's nice value minus the worker's. `log(text)` writes warnings.
+    Call `on_exit` when the process exits. `given` is the script's standard input, and `nice` is added to its nice
+    value. That offset cancels the worker's own niceness, so the script's priority is relative to the agent's.
     """
 
     def __init__(
@@ -194,7 +197,10 @@ class Script:
         self._cause = invocation.cause
         self._kill_timers: list[Timer] = []
         self.exited_at = 0.0
-        """When the script's main process exited, or its last process if the script was stopped; 0 until then."""
+        """When the script exited; 0 while it runs.
+
+        A script that the agent stopped counts as running until its last process exits.
+        """
         self._is_cleaning_up = False
         """Whether the script was told to stop, and still has processes."""
         self._held_exit: tuple[int, Callable[[Result], None]] | None = None
@@ -265,7 +271,7 @@ class Script:
         poll()
 
     def _end(self, code: int, kept: dict[Output, tuple[bytes, int]] | None = None) -> Result:
-        """Close the pipes, and return the result. `kept` maps outputs to the tail and size to report instead."""
+        """Close the pipes and return the result. `kept` overrides the captured tail and size of each listed output."""
         self._progress_timer.cancel()
         for timer in self._kill_timers:
             timer.cancel()
@@ -301,11 +307,11 @@ class Script:
         self._kill_timers.append(self._loop.call_later(grace, lambda: self._log_signal(self.group.kill(), reason)))
 
     def is_suspended(self) -> bool:
-        """Return whether a signal has suspended one of its processes."""
+        """Return whether any of the script's processes is suspended."""
         return not self.exited_at and self.group.is_suspended()
 
     def progress(self) -> Result:
-        """Return the output and the duration until now."""
+        """Return the output and elapsed time so far."""
         output = self._outputs[0]
         errors = self._outputs[1] if len(self._outputs) > 1 else None
         return Result(

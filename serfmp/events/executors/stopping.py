@@ -1,8 +1,9 @@
 """Waits for the last process of a stopped run, so that the next run does not overlap with its cleanup.
 
-The wait has a limit. A killed process may hang in the kernel or stay a zombie. One that the agent may not signal may be
-a daemon started through `sudo`, and would block the handler, and so a rollback, for as long as it lives. After the
-wait, surviving processes can block only runs that repeat automatically (`serfmp.system.survivors`).
+The wait has a limit. A killed process may hang in the kernel or stay a zombie. A daemon started through `sudo` cannot
+be signaled at all, and would block the handler indefinitely, even for a rollback. So the next run starts even if some
+processes survive. Only automatic repeats, such as health checks, are refused when too many survivors accumulate
+(`serfmp.system.survivors`).
 """
 
 from collections.abc import Callable
@@ -11,7 +12,7 @@ from typing import Final, Protocol
 from serfmp.process.loop import Loop
 
 END_POLL: Final = 0.02
-"""Seconds between two checks whether the processes have exited."""
+"""Polling interval in seconds while a stopped run's processes exit."""
 
 KILLED_WAIT: Final = 1.0
 """Maximum seconds for which a run waits for processes that have received SIGKILL."""
@@ -24,15 +25,16 @@ class Processes(Protocol):
         """Return whether any process is left."""
 
     def is_protected(self) -> bool:
-        """Return whether a process is left that the agent may not signal."""
+        """Return whether the agent lacks permission to signal one of the run's remaining processes."""
 
 
 def await_end(
     loop: Loop, processes: Processes, grace: float, warn: Callable[[str], None], on_gone: Callable[[], None]
 ) -> None:
-    """Call `on_gone` later, when all processes exit or the wait times out. The caller kills them after `grace`.
+    """Call `on_gone` once all of `processes` have exited, or after `grace + KILLED_WAIT` seconds at most.
 
-    `warn` must prefix its message with the handler's name.
+    `on_gone` is never called synchronously. The caller must kill the processes after `grace` seconds. `warn` must
+    prefix its message with the handler's name.
     """
     give_up_at = loop.clock() + grace + KILLED_WAIT
 

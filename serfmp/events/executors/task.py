@@ -1,9 +1,10 @@
-"""Calls tasks, which `serfmp.system.task_server` runs as root. Nothing here blocks.
+"""Runs tasks: handler programs that `serfmp.system.task_server` executes as root. Nothing here blocks.
 
-A run ends with its connection, not with the report of the exit code: only then are all of the task's processes gone, so
-none of them can undo the work of the next run.
+A run counts as finished only when the server's connection closes, not when the exit code arrives. Until then, the
+task's child processes may still be running, and could interfere with the next run.
 
-A task survives its worker or agent. If its call had an ID, the next worker gets the result with `FollowedTask`.
+Tasks survive worker and agent restarts. If a run has an ID, the restarted worker collects its result with
+`FollowedTask`.
 """
 
 from __future__ import annotations
@@ -35,20 +36,26 @@ END_TIME: Final = 15.0
 
 FOLLOW_PAUSE: Final = 1.0
 FOLLOW_ATTEMPTS: Final = 60
-"""Attempts to reattach to a run, and the seconds between them. An upgrade may be replacing the socket or server."""
+"""Maximum attempts to reattach to a running task. The task server may be unavailable during an upgrade.
+
+The attempts are `FOLLOW_PAUSE` seconds apart.
+"""
 
 _UNKNOWN: Final = Result(error=NO_RESULT, fate=Fate.UNKNOWN)
 _GOES_ON: Final = Result(error="the task is still running; see: journalctl -u 'serfmp-tasks@*'", fate=Fate.GOES_ON)
 
 
 class TaskExecutor:
-    """Starts the runs of handlers with `task`."""
+    """Runs handlers that have the `task` option."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
 
     def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> TaskRun:
-        """Ask the task server to run the handler's task. Raise `ShortageError` or `StartError`."""
+        """Start the handler's task as root.
+
+        Raise `ShortageError` or `StartError` if connecting to `task_server` fails.
+        """
         spec, job = invocation.spec, invocation.cause.job
         _variables, stdin, _rejected = script_input(invocation.event, self._child.config.node, {})
         is_separate = spec.run.separate and not (job and job.merges_output)
@@ -93,7 +100,7 @@ class TaskRun:
             self._cleanup = cleanup.pop_all()
 
     def progress(self) -> Result:
-        """Return the output and the duration until now."""
+        """Return the output and elapsed time so far."""
         return replace(self._result, seconds=time.monotonic() - self._started_at)
 
     def stop(self, grace: float, reason: str) -> None:
@@ -184,11 +191,11 @@ class FollowedTask:
         return self._run.pid if self._run else 0
 
     def progress(self) -> Result:
-        """Return the output until now."""
+        """Return the output so far."""
         return self._run.progress() if self._run else self._last
 
     def stop(self, reason: str) -> None:
-        """Ask the task server to stop the task. The server knows the grace period, so there is no timeout here."""
+        """Ask `serfmp.system.task_server` to stop the task. That server enforces the grace period."""
         self._stop_reason = reason
         if self._run:
             self._run.request_end(reason)

@@ -33,7 +33,7 @@ def explain_output(result: Result) -> str:
 
 
 def explain_file(spec: HandlerSpec) -> str:
-    """Return what is wrong with the first line of a handler's program; empty if nothing is known. May block."""
+    """Diagnose a byte order mark or CR LF in a script's shebang. Return "" for neither. May block."""
     line = _first_line(spec)
     if line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return _MARK

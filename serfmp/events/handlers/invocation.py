@@ -1,4 +1,4 @@
-"""The invocations of handlers: what has caused them, and the order in which they run."""
+"""Handler invocations, their triggers and their ordering."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
@@ -15,20 +15,20 @@ _OVERHEAD: Final = 160
 """Approximate size in bytes of an invocation without its event."""
 
 _MEMBER_OVERHEAD: Final = 160
-"""Approximate bytes that an invocation needs to track the event order of each additional member."""
+"""Approximate bytes that an invocation needs for each member in its event, beyond the first."""
 
 
 class Job(msgspec.Struct, frozen=True):
     """A handler run requested by a `WorkerPart`. The result goes to that part, and is not sent as a query response.
 
-    The successor of a killed worker neither starts nor reports a job.
+    If the worker is killed, its successor discards the job, and `on_end` is never called.
     """
 
     event: HandlerEvent
     on_end: Callable[[Result], None]
-    """Called after the last attempt, or with an error if the job was dropped from a full queue."""
+    """Called after the last attempt, or with an error if the job was cancelled or dropped from a full queue."""
     variables: Mapping[str, str] = {}
-    """Additional environment variables."""
+    """Additional environment variables for a script. A Python handler gets only the rollout ID, in its event."""
     output_limit: int = 0
     """Minimum number of output bytes to keep; overrides a smaller limit of the handler."""
     merges_output: bool = False
@@ -36,9 +36,9 @@ class Job(msgspec.Struct, frozen=True):
     run_id: str = ""
     """For a `task` handler: the ID with which a restarted worker can reattach to the run."""
     resumes: bool = False
-    """Whether a restarted worker resubmits this job, and must then reattach to the task with this `run_id`."""
+    """Whether resubmitting this job after a worker restart reattaches to the run `run_id` instead of repeating it."""
     repeats: str = ""
-    """For a job that is resubmitted after every failure: identifies what it applies, such as a value's version."""
+    """An ID shared by all resubmissions of a job that is retried until it succeeds; empty for other jobs."""
 
 
 class Tick(msgspec.Struct, frozen=True):
@@ -56,16 +56,19 @@ class _Packed(msgspec.Struct, array_like=True):
 
 
 class Cause(msgspec.Struct):
-    """What triggered an invocation: an event, a job or a health check tick. All handlers of an event share one."""
+    """The event, job or health check that triggered an invocation. An event's handlers share one `Cause`."""
 
     label: str
     """Kind and name of the event, such as `member-join` or `user:deploy`."""
     packed: bytes = b""
-    """The serialized event, which needs a tenth of the memory of the decoded event. Empty for a job."""
+    """The serialized event, which needs a tenth of the memory of the decoded event.
+
+    Empty if `job` is set, because a `Job` holds its own event.
+    """
     deadline: float = 0.0
     """The query's deadline on the monotonic clock, after which no run starts; 0 if there is none."""
     query: tuple[int, int] | None = None
-    """Lamport time and ID of the query that the output answers."""
+    """Lamport time and ID of the query to respond to."""
     named_runs: int | None = None
     """Number of handlers that match this query by name. None unless the query's sender asked for handler outcomes."""
     job: Job | None = None
@@ -87,7 +90,7 @@ class Invocation(msgspec.Struct):
     number: int
     """The invocation's ID: unique for the life of the agent, and increasing within a worker."""
     spec: HandlerSpec
-    """The handler as it was when the event came."""
+    """The handler's configuration when the event arrived."""
     lane: str
     """The key of the invocation's queue. Invocations with the same key start in order."""
     group: str
@@ -102,16 +105,16 @@ class Invocation(msgspec.Struct):
     variables: dict[bytes, bytes] | None = None
     """Variables of the handler's `env_file` for the next run; None until they have been read."""
     member_lanes: tuple[str, ...] = ()
-    """For a handler with order `node`: one queue key per member in the event (see `member_order`)."""
+    """The keys of the per-member queues in which this invocation waits (see `member_order`)."""
 
     @property
     def cause(self) -> Cause:
-        """The event, job or check tick that triggered the invocation; the first, if events were merged."""
+        """What triggered the invocation. For merged events, this is the earliest."""
         return self.causes[0]
 
     @property
     def event(self) -> HandlerEvent | Tick:
-        """The event, decoded on each access unless from a job or tick. Coalesced member events are merged into one."""
+        """The event to handle, with coalesced member events merged. Cluster events are decoded on every access."""
         if self.cause.job is not None:
             return self.cause.job.event
         if self.cause.tick is not None:
@@ -125,7 +128,10 @@ class Invocation(msgspec.Struct):
 
     @property
     def repetition(self) -> tuple[HandlerSpec, Tick | str] | None:
-        """A key shared by this run and its unlimited automatic repeats; None if it is not repeated without limit."""
+        """A key shared by all runs of a health check or endlessly retried handler. None for other handlers.
+
+        Used to limit the unkillable processes that such runs accumulate.
+        """
         job = self.cause.job
         subject = self.cause.tick or (job.repeats if job else "")
         return (self.spec, subject) if subject or self.spec.queue.retries == UNTIL_DONE else None
@@ -177,7 +183,7 @@ def create_invocation(number: int, spec: HandlerSpec, event: HandlerEvent, cause
 
 
 def list_member_lanes(spec: HandlerSpec, group: str, event: HandlerEvent | Tick) -> tuple[str, ...]:
-    """Return one queue key per member in a member event; empty unless the handler has order `node`."""
+    """Return the keys of the per-member queues for an event. Only handlers configured with `order="node"` have any."""
     if spec.queue.order is not Order.NODE or not isinstance(event, MembersChanged):
         return ()
     selected = spec.narrow(event)

@@ -1,13 +1,13 @@
-"""The unfinished invocations of a worker, in shared memory: what a killed worker leaves to its successor.
+"""Stores a worker's unfinished handler invocations in shared memory, so that they survive a worker crash.
 
-The ledger contains an event with all its invocations before the detector gets the acknowledgement, so `kill -9` loses
-no event and repeats none. An invocation has *begun* from right before its script starts until right after the worker
-has seen the end. A successor never repeats invocations that had begun: half of their work may be done.
+The worker saves each event and its invocations here before acknowledging the event to the detector. So `kill -9`
+neither loses nor repeats an event. An invocation is marked *begun* from just before its script starts until the worker
+sees the script end. A restarted worker never repeats those invocations, because their work may be half done.
 
-Each invocation keeps its handler as it was when the event came. A reload changes what follows, never what is queued.
-A handler is stored once, for as long as it is configured or has an invocation. So is an event.
+Each invocation keeps the handler configuration from when its event arrived, so a reload affects only later events. Each
+handler and event is stored only once, for as long as it is needed.
 
-The ledger counts its bytes. The worker drops queued invocations while it `is_full`, so that the next write always fits.
+While `Ledger.is_full` is true, the worker drops queued invocations, so that the next write always fits.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ NUMBER_STEP: Final = 64
 """Increment between a worker's invocation IDs. Workers start at different offsets, so their IDs do not collide."""
 
 FULL_SHARE: Final = 0.75
-"""Fraction of the table's capacity above which the ledger is full. The rest is for the next event and stale entries."""
+"""Fraction of a worker's shared memory that may be used before queued runs are dropped.
+
+The remainder leaves room for one incoming event and for entries awaiting compaction.
+"""
 
 _ENTRY_SIZE: Final = 96
-"""Maximum overhead in bytes of a stored handler, cause or invocation, excluding its variable-length data."""
+"""Maximum overhead in bytes of storing one handler, event or invocation, excluding its variable-length data."""
 
 # Keys of the table. An invocation has its number as key.
 _POSITION: Final = "position"
@@ -57,7 +60,7 @@ class _StoredHandler(msgspec.Struct):
 class Ledger:
     """A worker's crash-safe record of unfinished invocations. The constructor loads what the previous worker left.
 
-    If it left nothing, the ledger begins with the invocation number `first` and these handlers.
+    For a new ledger, `first` is the first invocation number and `handlers` are the initial handlers.
     """
 
     def __init__(self, table: Table, first: int, handlers: Iterable[HandlerSpec]) -> None:
@@ -66,7 +69,7 @@ class Ledger:
         """Sequence number of the last event in the ledger; -1 if there has been none."""
         self._next = first
         self.handlers: tuple[HandlerSpec, ...] = ()
-        """The handlers for the events after `last_event`."""
+        """The handlers that apply to new events."""
         self.invocations: dict[int, Invocation] = {}
         """Unfinished invocations by ID, oldest first."""
         self.interrupted: list[Invocation] = []
@@ -77,7 +80,7 @@ class Ledger:
         self._last_handler = 0
         self._size = 0
         self.size_limit = int(table.capacity * FULL_SHARE)
-        """Bytes above which the ledger is full."""
+        """The ledger is full once it exceeds this many bytes."""
         if not self._load():
             self.change_handlers(-1, handlers)
 

@@ -1,8 +1,8 @@
 """Keeps the order of each member's events for handlers with order `node`. No I/O.
 
-A lane orders the events of one member. An event with several members is queued in the lane of the first, but must also
-wait for the earlier invocations of the others, and delay their later ones. So an invocation may start only when it is
-the oldest unfinished one of all its members. It waits only for older invocations, which rules out a deadlock.
+Each member has its own queue. An event about members A and B goes into A's queue, but must stay in order with B's
+events too. So an invocation starts only after all older invocations for any of its members have finished. It waits only
+for older invocations, which rules out a deadlock.
 """
 
 from serfmp.events.handlers.invocation import Invocation
@@ -13,10 +13,10 @@ class MemberOrder:
 
     def __init__(self) -> None:
         self._unfinished: dict[str, list[int]] = {}
-        """The IDs of each member's unfinished invocations, oldest first."""
+        """The IDs of unfinished invocations about each member, oldest first."""
         self._waiting: dict[int, Invocation] = {}
         self._waits: dict[int, int] = {}
-        """For each waiting invocation: how many of its event's members still have an older unfinished invocation."""
+        """The number of per-member queues in which each waiting invocation is not yet first."""
 
     def add(self, invocation: Invocation) -> None:
         """Track a new invocation, which must wait for older invocations about the same members."""
@@ -56,7 +56,7 @@ class MemberOrder:
         return all(self._unfinished.get(member, [number])[-1] == number for member in members)
 
     def adopt(self, invocation: Invocation, members: tuple[str, ...]) -> None:
-        """Record that `invocation` also covers `members` after a merge. Check `can_adopt` first."""
+        """Record that an event about `members` was merged into `invocation`. Check `can_adopt` first."""
         new = tuple(member for member in members if member not in self._unfinished)
         self._unfinished.update((member, [invocation.number]) for member in new)
         invocation.member_lanes += new

@@ -1,13 +1,14 @@
-"""Responses to queries from the output of their handlers, and reports of why no handler could respond.
+"""Answers queries with their handlers' output, or tells the sender why the handlers failed.
 
-A query can have several handlers on this node, and any of them may respond. So a failure is sent only when all of them
-have ended, and the detector drops it if one has responded. It also drops it for an asker that has not asked for
-failures, such as a Serf agent.
+A query can have several handlers on this node, and any of them may respond. So a failure is reported only after all
+handlers have finished without a response. Failure reports go only to senders that requested them, which Serf agents
+never do.
 
-The report is text: the reason, such as `exit status 3`, in the first line. After it comes the end of the script's
-standard error if the handler has `report_errors`. Without that option the report contains no script output.
+A report's first line is the reason, such as `exit status 3`. If the handler sets `report_errors`, the end of its
+standard error follows. Otherwise the report contains no script output.
 
-If the sender has asked for outcomes, `serfmp.events.handlers.query_tally` decides what is sent, and when.
+A sender can also request an explicit success or failure result from each node (`wants_outcome`). In that case,
+`serfmp.events.handlers.query_tally` decides what is sent, and when.
 """
 
 from __future__ import annotations
@@ -59,9 +60,10 @@ class QueryAnswers:
             self.on_failure(invocation, b"")
 
     def on_failure(self, invocation: Invocation, report: bytes, *, may_continue: bool = False) -> None:
-        """Send a query's failure report once all its handlers have finished. An empty `report` adds no failure.
+        """Record that a handler did not answer a query. Send the failure once all the query's handlers finish.
 
-        `may_continue`: the run is a task that the agent has lost sight of, so it may still succeed.
+        `report` is the error text, if any. `may_continue` marks a task that the agent lost track of, which may still
+        succeed.
         """
         query, tally = invocation.cause.query, self._tally
         if query is None:
@@ -97,7 +99,7 @@ class QueryAnswers:
 
 
 def failure_report(spec: HandlerSpec, result: Result) -> bytes:
-    """Return what other members may learn about a failed run."""
+    """Describe a failed run in text that is safe to send to other members."""
     if not spec.run.report_errors:
         if result.fate in {Fate.GOES_ON, Fate.UNKNOWN}:
             return b"the task's result is unknown"

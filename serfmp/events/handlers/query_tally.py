@@ -1,11 +1,11 @@
-"""Combines the runs of a query into one outcome, for a sender that has asked for outcomes.
+"""Combines the results of all local handlers of a query into one outcome, such as success or failure.
 
-The handlers that name the query decide the outcome. If there are none, the catch-all handlers do, but they cannot prove
-a success, because they also exit with 0 for names that they ignore. A failure is reported immediately, and the detector
-sends only the first outcome that it gets.
+This applies only if the sender set `wants_outcome`. Only handlers that match the query by name count. If there are
+none, catch-all handlers count instead, but they cannot prove success: they also exit with 0 for queries that they
+ignore. A failure is reported immediately, and the detector sends only the first outcome that it gets.
 
-Success requires that this worker has seen every deciding run succeed. The absence of a failure report is not enough:
-the previous worker may have been killed between a failure and its report.
+Success is reported only if this worker saw every handler that names the query succeed. The absence of a failure report
+is not enough, because the previous worker may have been killed before reporting a failure.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from serfmp.model.query_outcomes import Code, encode_report
 from serfmp.model.requests import FailureRequest, RespondRequest
 
 TALLIES: Final[Annotated[int, Bound("the outcome of the oldest is unknown", memory="it * 66 * 1024")]] = 256
-"""Maximum number of queries for which one handler has succeeded while another has not ended."""
+"""Maximum number of queries whose partial results are kept while their remaining handlers run."""
 
 
 class _Successes(NamedTuple):
@@ -29,14 +29,17 @@ class _Successes(NamedTuple):
 
 
 class QueryTally:
-    """Combines a query's runs into one outcome to send. A run must be removed from `unfinished` before it is added."""
+    """Combines the results of a query's handlers. Remove each invocation from `unfinished` before calling `add_*`."""
 
     def __init__(self, unfinished: Mapping[int, Invocation]) -> None:
         self._unfinished = unfinished
         self._successes: dict[tuple[int, int], _Successes] = {}
 
     def add_success(self, invocation: Invocation, output: bytes) -> RespondRequest | FailureRequest | None:
-        """Count a run that exited with 0. Return the outcome to send, if it is now decided."""
+        """Record that a query handler exited with 0.
+
+        Return the message for the query's sender, or None if other handlers determine the result.
+        """
         cause = invocation.cause
         if cause.query is None or not _decides(invocation):
             return None
@@ -57,7 +60,7 @@ class QueryTally:
         return self._report(invocation, Code.FAILED if invocation.cause.named_runs else Code.CATCH_ALL_FAILED, report)
 
     def add_unknown(self, invocation: Invocation) -> FailureRequest | None:
-        """Count a run whose end the agent does not see, such as a task that outlives it."""
+        """Record that a query handler's result is unknown. Return the report for the query's sender, if any."""
         return self._report(invocation, Code.LOST)
 
     def _report(self, invocation: Invocation, code: Code, details: bytes = b"") -> FailureRequest | None:

@@ -25,10 +25,16 @@ class _File(msgspec.Struct):
     spec: HandlerSpec
     path: Path
     was_seen: bool = False
-    """Whether the file was seen between runs since it was last recreated. If not, its absence triggers no new run,
-    because the reload command may move it away every time."""
+    """Whether the file has been found on disk after rendering.
+
+    Only then is a missing file recreated. Otherwise a reload command that always moves the file away would cause
+    endless runs.
+    """
     is_running: bool = False
-    """Whether the handler is running. The file is not checked meanwhile, because the reload command may yet move it."""
+    """Whether the handler is running.
+
+    The file is not polled for deletion during a run, because the handler's reload command might move it.
+    """
 
 
 class RenderedFiles:
@@ -51,12 +57,12 @@ class RenderedFiles:
         child.loop.call_every(FILE_POLL, self._poll)
 
     def note_start(self, spec: HandlerSpec) -> None:
-        """Stop checking a handler's file while the handler runs."""
+        """Stop watching a template handler's output file for deletion while the handler runs."""
         if file := self._files.get(spec.identity):
             file.is_running = True
 
     def note_result(self, spec: HandlerSpec, result: Result) -> None:
-        """After a successful render, log new warnings. If the file tracks cluster state, watch for its removal."""
+        """After a successful render, log new warnings. Watch for deletion of files rendered from cluster state."""
         former = self._files.pop(spec.identity, None)
         if result.code != 0 or not isinstance(spec.action, Render):
             return

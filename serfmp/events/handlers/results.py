@@ -13,13 +13,13 @@ import msgspec
 from serfmp.model.handler_specs import HandlerSpec
 
 ERRORS_SHOWN: Final = 512
-"""Maximum bytes of a failed script's errors in the log and in a response, whose 1024 bytes also hold names."""
+"""Maximum bytes of a failed script's stderr to log or send. A whole query response must fit in 1024 bytes."""
 
 ERROR_LINES: Final = 20
 """Maximum number of lines logged from a failed script's error output."""
 
 TAIL: Final = 512
-"""Maximum bytes of output that `serfmp handlers` shows of a run."""
+"""Maximum bytes of output per run shown by `serfmp handlers`."""
 
 TRACEBACK_TAIL: Final = 2048
 """Maximum bytes of output that `serfmp handlers` shows for a run with a `failure`, such as a Python exception."""
@@ -28,7 +28,7 @@ _SIGKILL: Final = 9
 
 
 class Fate(IntEnum):
-    """Whether a run finished, never started, or was lost track of."""
+    """What became of a handler run."""
 
     ENDED = 0
     CANCELLED = 1
@@ -36,9 +36,9 @@ class Fate(IntEnum):
     DROPPED = 2
     """The run never started, because the queue was full."""
     GOES_ON = 3
-    """The run is a task that continues while the agent stops."""
+    """The handler runs outside the agent (`task` option), and continues after shutdown."""
     UNKNOWN = 4
-    """The run is a task whose result was not reported."""
+    """The handler ran outside the agent (`task` option), and reported no result."""
 
 
 class Result(msgspec.Struct, frozen=True):
@@ -50,9 +50,9 @@ class Result(msgspec.Struct, frozen=True):
     error: str = ""
     """Why there is no exit status, for example because the run never started or its result is unknown."""
     output: bytes = b""
-    """The end of the output."""
+    """The handler's last `output_limit` bytes of output."""
     output_size: int = 0
-    """Size of the whole output in bytes, without `errors`."""
+    """Size of `output` in bytes before truncation."""
     seconds: float = 0.0
     timed_out: bool = False
     errors: bytes = b""
@@ -71,7 +71,7 @@ class Result(msgspec.Struct, frozen=True):
 
     @property
     def tail(self) -> bytes:
-        """The last bytes of output and standard error."""
+        """The last bytes of the run's stdout and stderr, concatenated in that order."""
         return _with_lf((self.output + self.errors)[-(TRACEBACK_TAIL if self.failure else TAIL) :])
 
     @property

@@ -1,7 +1,6 @@
-"""Runs that have failed, and wait for their next attempt while they keep their place in the lane.
+"""Schedules retries of failed handler runs, which keep their queue position while waiting.
 
-A handler that renders a file is repeated until it succeeds. Its retry is dropped if a later run of the handler is
-queued, or a reload removed or changed the handler.
+Template handlers are retried indefinitely, unless a newer run or a configuration change supersedes the retry.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Retries:
-    """The invocations of a worker that wait for a retry."""
+    """Tracks a worker's pending retries."""
 
     def __init__(self, loop: Loop, ledger: Ledger, lanes: Lanes) -> None:
         self._loop = loop
@@ -47,7 +46,7 @@ class Retries:
         return pause
 
     def adopt(self, invocation: Invocation) -> None:
-        """Continue to wait for a retry that an earlier worker has planned."""
+        """Reschedule a retry that was pending when the worker restarted."""
         self._lanes.adopt(invocation)
         self._requeue_at(invocation.retry_at, invocation)
 
