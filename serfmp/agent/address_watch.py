@@ -1,13 +1,13 @@
 """Checks while the agent runs that the host still has the advertised address.
 
-If the address is lost, members show this node as failed, so the watch logs the cause. If the agent chose the address
-itself, it advertises another one as soon as the host has one of the same family: IPv4 members cannot reach the IPv6
-address that a host keeps while it waits for a new lease. An address set by the operator never changes, because sockets
-may be bound to it.
+If the address is lost, members show this node as failed, so the watch logs the cause. An automatically chosen address
+is replaced, but only within its family, because IPv4 members cannot reach an IPv6 address. An address set by the
+operator never changes, because sockets may be bound to it.
 
-A booting host may have a container bridge before it has a DHCP lease. So the agent keeps looking for the best address,
-but moves only to the interface of the default route, or away from such a bridge. Any other address, such as that of a
-tunnel, may be the only one that members reach. An IPv4 address on the default route stays until the host loses it.
+A booting host may have a container bridge before it has a DHCP lease. So the agent also switches to a better address if
+the new address is on the default route's interface, or the old address is on such a bridge. Otherwise switching is
+unsafe: members may depend on the old address, such as a tunnel's. An IPv4 address on the default route stays until the
+host loses it.
 
 A configured address that the host lacks at startup is assumed to be a NAT address, and is not checked.
 """
@@ -25,10 +25,13 @@ if TYPE_CHECKING:
     from serfmp.process.loop import Loop
 
 POLL_INTERVAL: Final = 1.0
-"""Seconds between two checks. Each takes some 10 µs."""
+"""Seconds between checks that the host still has the advertised address (about 10 µs each)."""
 
 POLLS_MISSED: Final = 2
-"""Consecutive failed checks before the address counts as lost. A lease renewal may remove it briefly."""
+"""Number of consecutive checks that must miss the advertised address before it counts as lost.
+
+Renewing a DHCP lease can remove the address briefly.
+"""
 
 _LOCAL_BRIDGES: Final = ("docker", "br-", "podman", "cni", "lxcbr", "lxdbr", "virbr")
 """Common name prefixes of bridges that lead only to the host's own containers and virtual machines."""
@@ -37,7 +40,8 @@ _LOCAL_BRIDGES: Final = ("docker", "br-", "podman", "cni", "lxcbr", "lxdbr", "vi
 class AddressWatch:
     """Periodically checks that the host still has the advertised address.
 
-    `advertise(address)` is called with each new 16-byte address. Pass None if the operator set the address.
+    `advertise(address)` is called with each new 16-byte address. `advertise` must be None if the operator set the
+    address.
     """
 
     def __init__(
@@ -54,7 +58,7 @@ class AddressWatch:
         self._interface = ""
         """The network interface on which the advertised address was last seen."""
         self._is_settled = advertise is None
-        """Whether to stop looking for a better address while the host has the current one."""
+        """Whether to keep the current address until the host loses it, even if a better address appears."""
         for own in self._list_choices():
             if own.address == address:
                 self._adopt(own)

@@ -1,8 +1,8 @@
-"""One child process as the supervisor sees it: starts it by fork or exec, receives its frames and log lines.
+"""Lets the supervisor start a child process and receive the child's messages and log lines.
 
-Each generation (one start of the process) gets a control socketpair for frames, a log socketpair, and its slot of the
-heartbeat page. It starts with all signals blocked, until it has installed its handlers. The supervisor does not wait
-for a child to read its first frame, because a new interpreter may take seconds to start.
+At each start, the child gets a control socket, a log socket, and a place in shared memory for its heartbeats. All
+signals are blocked until the child has installed its signal handlers. The supervisor does not wait for the child to
+read the first message, because a new interpreter may take seconds to start.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ from serfmp.system.sockets import socket_pair
 LOG_BUFFER: Final[
     Annotated[int, Bound("lines are dropped", "serfmp.log.dropped.process", "it", process="every process")]
 ] = 256 * 1024
-"""Maximum bytes of log lines that a process queues for the supervisor. Lines below the log level may use half."""
+"""Maximum bytes of log lines that a process queues for the supervisor.
+
+Lines wanted only by monitoring clients may fill half of this buffer.
+"""
 
 EXIT_POLL: Final = 0.01
 EXIT_POLL_LIMIT: Final = 1.0
@@ -68,7 +71,7 @@ class Process:
         self.quick_crashes = 0
         """How many times in a row the process exited soon after starting."""
         self.quick_failures = 0
-        """Number of consecutive quick crashes that the process caused itself."""
+        """How many times in a row the process crashed soon after starting, excluding external causes."""
         self.restarts = 0
         self.kill_reason = ""
         """Why the supervisor killed the process; empty if it did not. Cleared at each start."""
@@ -103,7 +106,7 @@ class Process:
         agent_started_at: float = 0.0,
         open_files: int = 0,
     ) -> None:
-        """Start a new generation by `fork` or `exec`. Raise OSError if that fails.
+        """Start or restart the process by `fork` or `exec`. Raise OSError if that fails.
 
         `on_end` gets the wait status. The keyword arguments are fields of `frames.Start`.
         """
@@ -180,7 +183,7 @@ class Process:
         return answer
 
     def deferral_of(self, number: int) -> Callable[[], None]:
-        """Return a callback that notifies the current generation that its request is waiting for another process."""
+        """Return a callback that tells the child that its request `number` is waiting for another process to start."""
         control = self.control
 
         def report() -> None:
@@ -210,7 +213,10 @@ class Process:
         return self.state is ProcessState.STARTING and not self._is_forked
 
     def _expect_exit(self, delay: float = EXIT_POLL) -> None:
-        """Check for the exit of a process that has closed its sockets, for loops without SIGCHLD, as on Windows."""
+        """Poll until the child, which has closed its sockets, exits.
+
+        Polling is needed on Windows, where no SIGCHLD announces the exit.
+        """
         control = self.control
 
         def check() -> None:

@@ -19,7 +19,7 @@ _CERTIFICATES: Final = {
     "rpc_tls_identity": "RPC certificate",
     "rpc_tls_authorities": "RPC client CA",
 }
-"""Fields that hold certificates, with their names for the operator."""
+"""Maps each certificate field to its display name."""
 
 
 def describe_reloaded(running: AgentConfig, new: AgentConfig, tags: Mapping[str, str]) -> list[str]:
@@ -54,7 +54,7 @@ def describe_kept(started: AgentConfig, new: AgentConfig) -> list[str]:
 
 
 def _describe_module(module: str, packed: bytes) -> str:
-    """Return a line that reports an imported module, with its real directory if a symlink or relative path hides it."""
+    """Return a "module imported" message, adding the module's real directory if the configured path differs."""
     directory = unpack(packed)["directory"]
     return f"Python module imported: {module}" + ("" if module.startswith(directory) else f" (from {directory})")
 

@@ -34,7 +34,7 @@ class Reading(NamedTuple):
     """The result of reading the configuration files."""
 
     notes: list[str]
-    """Warnings for the operator, even if there is an error."""
+    """Warnings to show, whether or not reading succeeded."""
     result: tuple[GivenSettings, AgentConfig] | UserError
     stack: str = ""
     """The traceback of an unexpected exception."""

@@ -22,12 +22,13 @@ class HandlerAssignment:
     """Divides the handlers evenly among up to `workers` processes.
 
     A handler stays on its worker across reloads, even if it is removed and added again: its old runs may still be
-    queued there. Three kinds of handlers share one worker: those with order `agent`, because their runs must not
+    queued there. These kinds of handlers share one worker: those with order `agent`, because their runs must not
     overlap; those that get queries, because a failure is reported only when no other handler of the query can respond;
-    and Python handlers that share a process. A handler that changes to one of these kinds moves to the shared worker.
+    `value` handlers; and Python handlers that share a process. A handler that changes to one of these kinds moves to
+    the shared worker.
 
-    The first worker also runs health checks and rollouts. A rollout runs a query handler, so with `orchestration` the
-    first worker is the shared one. It also runs the `value` handlers, because it stores which writes they have handled.
+    Worker 0 also runs health checks. With `orchestration`, it is the shared worker, because it runs rollouts, which
+    call query handlers, and records which key-value writes were handled.
     """
 
     def __init__(self, workers: int, *, orchestration: bool = False) -> None:
@@ -39,7 +40,7 @@ class HandlerAssignment:
         """The handlers of each worker, by worker name. A worker keeps its entry after losing its last handler."""
 
     def add_first_worker(self) -> None:
-        """Let the first worker run even if it has no handler."""
+        """Ensure that worker 0 runs, even without handlers."""
         self.handlers.setdefault(ROLES["worker"].process_name(0), [])
 
     def assign(self, specs: Sequence[HandlerSpec]) -> dict[str, list[HandlerSpec]]:

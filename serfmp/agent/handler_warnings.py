@@ -1,4 +1,4 @@
-"""Warns about environment variables that handler scripts will lack, in the log and in `-check`."""
+"""Builds warnings about environment variables that handlers will not receive."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
 
 NAMED_HANDLERS: Final = 3
-"""Maximum number of handlers listed in the warning about withheld variables."""
+"""Maximum number of handlers to list when warning that secret environment variables are not passed to them."""
 
 SHOWN_NAME: Final = 80
-"""Maximum characters of a handler's name, which may be a long command."""
+"""Warnings truncate handler names to this many characters."""
 
 
 def describe_environment_files(config: AgentConfig) -> list[str]:
-    """Return warnings about the handlers' env files. This can block on disk I/O, so agents leave it to workers."""
+    """Read the handlers' env files and return any warnings. This may block, so a running agent must not call it."""
     warnings: list[str] = []
     for path in dict.fromkeys(spec.run.environment_file for spec in config.handlers if spec.run.environment_file):
         try:

@@ -1,15 +1,15 @@
-"""Plans the trial imports of one Python handler module, and interprets their results.
+"""Validates one Python handler module by importing it in throwaway processes (trial imports).
 
-A trial import proves nothing unless it has the same surroundings (environment variables, working directory and limits)
-as the handler processes. But decorators can set these, and only an import reveals the decorators. So there are up to
-four rounds, and most modules need only one:
+A trial import is meaningful only with the environment variables, working directory and limits that the handlers will
+run with. Decorators can change these settings, but only an import reveals the decorators. So there are up to four
+rounds, though most modules need only the first:
 
-1. The search: an import with the module's settings that discovers the handlers.
-2. If a decorator has a literal `env`, `env_file` or `cwd`, round 1 skips the import, and is repeated with these
-   options.
-3. If the search raises an exception while variables are withheld, it is repeated with all of the agent's variables: a
-   decorator may compute its `env`.
-4. One import for each of the handlers' surroundings that has not been tried.
+1. Import the module with its configured settings to find the handlers. Skip the import if the source has a decorator
+   with a literal `env`, `env_file` or `cwd`.
+2. If the import was skipped, run it with that decorator's options.
+3. If the import fails, retry without withholding environment variables that look like secrets: a decorator may compute
+   its `env`.
+4. Import the module again for each untested combination of settings that a handler uses.
 """
 
 import json
@@ -37,9 +37,9 @@ from serfmp.system.commands import own_environment
 class ModuleTrials:
     """Imports one handler module in separate processes, to discover and validate its handlers.
 
-    Relative paths are resolved against `base`, which is set only if the working directory's symlink has changed.
-    `named` are the configured handlers and checks that refer to the module's functions. With `is_searched`, its
-    decorated functions become handlers too.
+    `base`, if not empty, is the directory for relative paths. It is set only if the agent's start directory is a
+    symlink that has been repointed. `named` lists the configuration's references to this module: handlers and health
+    checks. If `is_searched` is true, the module's decorated functions also become handlers.
     """
 
     def __init__(
@@ -52,10 +52,10 @@ class ModuleTrials:
         self.is_searched = is_searched
         self.interpreter = _resolve_program(settings.interpreter, base)
         self.search: Report | None = None
-        """The report with the module's handlers and code; None until handler discovery has finished."""
+        """The discovered handlers and the module's source snapshot; None until discovery finishes."""
         self._reports: dict[Surroundings, Report] = {}
         self._policy = self.complete(named[0]).run if named and not is_searched else self._place(settings.policy)
-        """The run policy for the next import that discovers handlers."""
+        """The environment, working directory and limits to use when next importing the module to find its handlers."""
         self._reads_options = is_searched
         self._first_failure: Report | None = None
 
@@ -79,7 +79,7 @@ class ModuleTrials:
         return self._start(self._surroundings(self._policy))
 
     def start_others(self, specs: Sequence[HandlerSpec]) -> Iterator[TrialImport]:
-        """Start an import for each distinct `Surroundings` of these handlers that has not been tried yet."""
+        """Start a trial import for each untested combination of environment, directory and limits in `specs`."""
         for surroundings in {self._surroundings(spec.run) for spec in specs} - self._reports.keys():
             yield self._start(surroundings)
 
@@ -103,13 +103,13 @@ class ModuleTrials:
             self.search = self._first_failure or report
 
     def touch_files(self) -> None:
-        """Access the interpreter and the env files known so far, to expose a hung mount before the import."""
+        """Access the interpreter and env files, so that a hung mount blocks now rather than during the import."""
         os.path.exists(self.interpreter)  # noqa: PTH110  Path.exists may raise
         for policy in (self._policy, *(self.complete(spec).run for spec in self.named)):
             self._surroundings(policy)
 
     def find_faults(self, specs: Sequence[HandlerSpec]) -> Iterator[str]:
-        """Yield the errors of imports that failed with a handler's own settings, although discovery succeeded."""
+        """Yield the import errors that occur only with an individual handler's environment, directory or limits."""
         for spec in specs if self.search and not self.search.errors else ():
             surroundings = self._surroundings(spec.run)
             report = self._reports.get(surroundings)

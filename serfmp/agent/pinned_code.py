@@ -29,7 +29,7 @@ _PACKAGE: Final = Path(__file__).absolute().parent.parent
 NOT_IN_AGENTS: Final = frozenset(
     {"cli", "client", "containers", "doctor", "handlers", "render", "sim", "system.windows", "testing"}
 )
-"""Packages that forked processes do not import."""
+"""Subpackages whose source need not be saved, because the agent's forked children never import them."""
 
 
 def pin_code(config: AgentConfig) -> None:

@@ -1,8 +1,7 @@
-"""Imports the modules that child processes need before the supervisor forks, so that they share the memory.
+"""Imports the child processes' modules early, in the supervisor, so that forked children share the memory.
 
-A fork shares a page until it writes to it, and Python writes reference counts into the objects that it uses. An import
-uses many objects of the interpreter and of other modules. So an import after the fork costs three times the module's
-memory.
+Forked memory is copy-on-write, and an import updates the reference counts of many existing objects. Importing a module
+after the fork therefore costs three times the module's memory.
 """
 
 from __future__ import annotations

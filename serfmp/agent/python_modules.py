@@ -1,7 +1,7 @@
 """Discovers the Python handlers of a configuration by importing its modules concurrently, in separate processes.
 
-Those processes (`serfmp.agent.module_trials`) only report what decorators have declared. The options are checked here,
-like those of handler objects. Nothing but `Inspection.wait` blocks, apart from reading files.
+Those processes (`serfmp.agent.module_trials`) only report what decorators have declared. This module validates those
+declarations. Only file reads and `Inspection.wait` block.
 """
 
 import json
@@ -38,7 +38,7 @@ MODULES_LIMIT: Final[Annotated[int, Bound("startup or reload fails", process="su
 CODE_LIMIT: Final[Annotated[int, Bound("startup or reload fails", process="supervisor", memory="it * 4")]] = (
     2 * 1024 * 1024
 )
-"""Maximum number of bytes of the options and the compressed source text of all Python handlers."""
+"""Maximum total size of all Python handlers in bytes, counting compressed source code and options."""
 
 IMPORTS_LIMIT: Final[Annotated[int, Bound("startup or reload fails", process="supervisor")]] = 128
 """Maximum number of concurrent trial imports of Python handler modules.
@@ -53,11 +53,13 @@ _SCRIPT_SUFFIXES: Final = (".sh", ".bash", ".pl", ".rb", ".js", ".bat", ".cmd", 
 
 
 class Inspection:
-    """Imports a configuration's handler modules in subprocesses, in rounds. The constructor may raise `UserError`.
+    """Finds a configuration's Python handlers by importing their modules in subprocesses.
 
-    No import starts until the first `next_round`. Call `read` for each readable socket in `sockets`, and `next_round`
-    when all imports have finished or after `seconds`. After the last round, call `finish`. On a reload, pass the
-    running configuration's `start_directory`.
+    The imports run in concurrent batches, called rounds. Call `next_round` to start a batch, then `read` for each
+    readable socket in `sockets`. Repeat when the batch finishes or its timeout, `seconds`, expires. When `next_round`
+    returns False, call `finish`.
+
+    On a reload, pass the running configuration's `start_directory`. The constructor may raise `UserError`.
     """
 
     def __init__(self, config: AgentConfig, start_directory: str = "") -> None:
@@ -72,14 +74,14 @@ class Inspection:
             raise UserError(f"Too many Python handler modules: {count} (the maximum is {MODULES_LIMIT}); {advice}")
         self.seconds = config.import_timeout + START_TIME
         self.sockets: dict[socket.socket, TrialImport] = {}
-        """The imports of the current round."""
+        """The current batch of trial imports, by socket."""
         self._faults: list[str] = []
         self.warnings: list[str] = []
         """Warnings about skipped handlers. Valid after `finish`."""
         self._decorated: list[HandlerSpec] | None = None
         """The decorated handlers; None until handler discovery has finished for all modules."""
         self._size = 0
-        """Total size in bytes of the completed handler discovery reports."""
+        """Total bytes received from the subprocesses that have finished searching their modules for handlers."""
 
     def touch_files(self) -> None:
         """Access the files needed to start the imports. If one is on a hung mount, this call blocks."""
@@ -87,11 +89,14 @@ class Inspection:
             module.touch_files()
 
     def read(self, channel: socket.socket) -> bool:
-        """Read from one of `sockets`. Return whether its import has finished, or `CODE_LIMIT` is exceeded."""
+        """Read output from a subprocess that is importing a module.
+
+        Return True to stop reading: the import has finished, or the code exceeds `CODE_LIMIT`.
+        """
         return self.sockets[channel].read() or self._is_too_large()
 
     def next_round(self) -> bool:
-        """Kill the processes of this round. Start the processes of the next round, and return whether there are any."""
+        """Finish the current batch of trial imports and start the next. Return False if none remain."""
         self._close()
         if self._is_too_large():
             raise UserError(f"The Python handlers are larger than {CODE_LIMIT} bytes; install their code as a package")
@@ -118,7 +123,7 @@ class Inspection:
         return self.finish()
 
     def finish(self) -> AgentConfig:
-        """Return the configuration with the handlers of the modules, or raise `UserError` with all errors."""
+        """Add the discovered handlers to the configuration and return it. Raise `UserError` if any are invalid."""
         config, faults = self._config, self._faults
         specs = (*map(self._complete, config.handlers), *(self._decorated or ()))
         if len(specs) > HANDLERS_LIMIT:
@@ -147,7 +152,7 @@ class Inspection:
     # --- modules ------------------------------------------------------------------------------------------------------
 
     def _find_modules(self) -> None:
-        """Fill `_modules` with the modules in `handlers`, and the modules that handler objects and checks use."""
+        """Fill `_modules` with every module referenced by the `handlers` setting, an event handler or a check."""
         config = self._config
         listed: dict[str, ModuleSettings] = {}
         for entry in parse_modules(config.python_handlers):
@@ -166,7 +171,7 @@ class Inspection:
             )
 
     def _list_module(self, settings: ModuleSettings, listed: dict[str, ModuleSettings]) -> None:
-        """Add a module to `listed`. Duplicates, such as from a directory, are allowed unless the settings conflict."""
+        """Add a module to `listed`. Raise `UserError` if it is already listed with conflicting settings."""
         key = self._identify(settings.module)
         earlier = listed.setdefault(key, settings)
         if earlier == ModuleSettings(earlier.module):
@@ -314,7 +319,7 @@ def _find_conflicts(module: str, specs: Sequence[HandlerSpec]) -> Iterator[str]:
 
 
 def _looks_like_script(entry: str) -> bool:
-    """Return whether a value of `handlers` has a filter, or is neither a Python file nor the name of a module."""
+    """Return whether a `handlers` entry looks like a script (`user:deploy=run.sh`) rather than a Python module."""
     is_name = all(part.isidentifier() for part in entry.split(".")) and not entry.endswith(_SCRIPT_SUFFIXES)
     return "=" in entry or not (is_name or entry.endswith(".py"))
 

@@ -2,8 +2,8 @@
 
 1. Flags and files are read and checked as at the start. An error is reported and changes nothing. Other processes
    read the files and import the modules of Python handlers, while the supervisor goes on with its work.
-2. The supervisor adopts the new values, so each process that starts later has them, and sends them to the others.
-3. If handlers have changed, the detector publishes them. The result is reported when it has done so.
+2. The supervisor adopts the new configuration and sends it to the running child processes.
+3. The detector publishes any handler changes before the reload's result is reported.
 
 Settings that need a restart keep their values, and each reload reports them until the restart. An unexpected exception
 is logged and fails the reload; the agent keeps running.
@@ -50,9 +50,10 @@ _RELOADED: Final = {
     "rpc_tls_authorities",
     "rpc_tls_identity",
 } | {setting.field for setting in SETTINGS.values() if setting.reload and setting.field not in {"role", "tags"}}
-"""Configuration fields that a reload replaces.
+"""The configuration fields that a reload overwrites.
 
-Tags are not replaced: a reload changes only the tags that changed in the files, so that tags set at runtime survive.
+Tags are excluded so that tags set at runtime survive. Instead, a reload applies only the tag edits made in the
+configuration files.
 """
 
 Answer = Callable[[Reloaded], None]
@@ -90,9 +91,9 @@ class Reload:
         self._running = running
         self._apply = apply
         self._started = running()
-        """The configuration at the start, before addresses were bound."""
+        """The configuration with which the agent was started, before any addresses were bound."""
         self._given_tags = self._started.tags
-        """The tags in flags and files at the last reload, or at the start."""
+        """The tags that the flags and configuration files specified when they were last loaded."""
         self._queue: deque[tuple[str, Answer | None]] = deque()
         """The reason and callback of each pending reload, starting with the one in progress."""
 
@@ -178,7 +179,10 @@ class Reload:
         attempt: Callable[[Callable[[], None]], None],
         adopt: Callable[[AgentConfig, list[str]], None],
     ) -> None:
-        """Wait for all rounds of trial imports, and pass the result to `adopt`. `attempt` runs steps that can fail."""
+        """Import the Python handler modules in subprocesses, then call `adopt` with the resulting configuration.
+
+        Each step runs through `attempt`, which turns exceptions into a failed reload.
+        """
         waiting = set(inspection.sockets)
 
         def go_on() -> None:
@@ -205,7 +209,10 @@ class Reload:
             self._loop.add(channel, partial(on_readable, channel))
 
     def _compare(self, read: AgentConfig) -> tuple[Change, list[str]]:
-        """Return the changes in the new configuration `read`, with descriptions. Invalid tags raise `UserError`."""
+        """Compare `read` with the running configuration and return (changes, descriptions).
+
+        Invalid tags raise `UserError`.
+        """
         running = self._running()
         kept_key, kept_fields = find_kept_tokens(running, read)
         read = read.changed(kept_fields)

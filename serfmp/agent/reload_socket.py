@@ -1,8 +1,8 @@
-"""The socket through which the service manager reloads the agent and learns the result: `serfmp reload -pid`.
+"""The unix socket through which systemd reloads the agent (`serfmp reload -pid`).
 
-A signal has no answer, and RPC may need a token, TLS or another address. So the agent listens in its systemd
-`RuntimeDirectory=`, if it has one, for its own user and root only. A connection is the request. The answer is a line
-with `ok` or `failed`, and then the output of the reload.
+A signal could not report the result, and RPC may require credentials. The socket is in systemd's `RuntimeDirectory=`,
+and admits only root and the agent's user. Connecting triggers a reload. The response is a line with `ok` or `failed`,
+followed by the reload's output.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ def socket_path(pid: int) -> str:
 
 
 class ReloadSocket(UnixListener):
-    """Calls `reload(answer)` for one connection at a time. The constructor raises OSError."""
+    """A unix socket that serves reload requests, one at a time.
+
+    `reload` receives a callback for sending the result. Raises OSError if binding fails.
+    """
 
     def __init__(self, loop: Loop, path: str, reload: Callable[[Answer], None]) -> None:
         super().__init__(path, mode=0o600)
@@ -74,7 +77,7 @@ class ReloadSocket(UnixListener):
 
 
 def request_reload(path: str, limit_s: float | None) -> Reloaded:
-    """Reload the agent that listens at this path, and return the result. Raise OSError."""
+    """Reload the agent listening at `path` and return the result. Raise OSError if communication fails."""
     with unix_socket() as connection:
         connection.settimeout(limit_s)
         connection.connect(path)

@@ -1,7 +1,8 @@
-"""Sends the reports of all other processes, and the table of processes, to rpc, which owns the monitor bus.
+"""Forwards metrics and monitoring events to the RPC process, which publishes them to monitoring clients.
 
-Up to `QUEUE_LIMIT` reports are queued while rpc starts or does not read; then the oldest is dropped and counted. The
-table of processes is sent to each new rpc process, and whenever it changes.
+While the RPC process is starting or busy, up to `QUEUE_LIMIT` reports are queued. Beyond that, the oldest report is
+dropped and counted. The list of the agent's processes is sent too, whenever the list changes or the RPC process
+restarts.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class ReportRelay:
             self._reporter.metrics.counters[name] = total
 
     def _offer(self, frame: frames.Frame) -> bool:
-        """Send a frame to rpc. Return False if it is not ready or reads too slowly."""
+        """Send a frame to the RPC process. Return False if that process is unready or backlogged."""
         return any(
             process.role.serves_clients and process.state is ProcessState.SERVING and process.offer(frame)
             for process in self._processes

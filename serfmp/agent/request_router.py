@@ -1,11 +1,9 @@
-"""Carries requests to the processes of an agent, and their responses back.
+"""Routes requests and responses between an agent's processes.
 
-A request for a process that is starting, or is about to be started again, waits for it. So does a request that a
-process had not begun when it exited. A request that it had begun fails, because it may have taken effect. The detector
-is the exception: it recognizes a repeated request, and the agent cannot run without it, so its requests wait without a
-timeout.
+Requests are held while their target process is starting. When a process exits, requests in progress fail, because they
+may have taken effect. The rest are resent after the restart.
 
-Each error names the process, and why it does not answer.
+The detector recognizes duplicates and is essential, so requests to it are always resent and never time out.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from serfmp.process.child import START_WAIT
 from serfmp.process.loop import Loop, Timer
 
 WAITING_LIMIT: Final[Annotated[int, Bound("new ones fail with an error")]] = 1024
-"""Number of pending requests above which new ones cannot wait for their target process to start."""
+"""Number of pending requests above which a request to a starting process fails instead of waiting."""
 
 
 class _Request:
@@ -53,7 +51,10 @@ class RequestRouter:
     def send(
         self, name: str, kind: str, body: Body, on_answer: Callback[Body], on_deferred: Callable[[], None]
     ) -> None:
-        """Send a request to a process. `on_deferred()` is called whenever it has to wait for the process to start."""
+        """Send a request to the process called `name`.
+
+        Call `on_deferred()` whenever the request must wait for that process to start.
+        """
         self._last_number += 1
         frame = frames.QuestionFrame(self._last_number, kind, body, name)
         request = _Request(frame, on_answer, on_deferred, self._loop.clock() + START_WAIT)
@@ -79,7 +80,7 @@ class RequestRouter:
         request.on_answer(value, error)
 
     def handle_ready(self, process: Process) -> None:
-        """Send a process that has just become ready the requests that were waiting for it."""
+        """Deliver the requests that were held while `process` was starting."""
         for request in self._list_requests(process):
             if request.timer is not None:
                 request.timer.cancel()

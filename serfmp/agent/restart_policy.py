@@ -1,12 +1,12 @@
 """Decides when to restart a process that exited, and when to stop the agent instead.
 
-The next generation starts immediately. A quick crash is an exit before the process was ready, or within `QUICK_CRASH`
+A process normally restarts immediately. A quick crash is an exit before the process was ready, or within `QUICK_CRASH`
 seconds after that. From the second consecutive quick crash on, there is a delay, which grows. After `JOURNAL_TRIES`
-consecutive quick crashes by its own fault, a process starts without the saved state in shared memory, which may be the
-cause. A SIGKILL from outside, a lack of threads and removed sockets are not its fault.
+consecutive quick crashes without an external cause, the process's saved state is presumed corrupt and discarded. A
+SIGKILL from outside, a lack of threads and removed sockets are external causes.
 
-Without gossip or detector an agent cannot take part in its cluster: it exits when either has more than `RESTART_BUDGET`
-consecutive quick crashes, and the service manager may restart it. Every other process is restarted until it runs.
+The gossip and detector processes are essential. The agent exits when either has more than `RESTART_BUDGET` consecutive
+quick crashes, and the service manager may restart it. Other processes are restarted indefinitely.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ RESTART_DELAY: Final = 0.1
 """Restart delay in seconds after the second consecutive startup crash. It doubles with each later crash."""
 
 RESTART_DELAY_LIMIT: Final = 2.0
-"""Maximum restart delay in seconds, until a process exceeds `RESTART_BUDGET`."""
+"""Maximum restart delay in seconds for a process still within `RESTART_BUDGET`."""
 
 LONG_DELAY_LIMIT: Final = 60.0
 """Maximum restart delay in seconds, after a process exceeds `RESTART_BUDGET`."""
@@ -65,7 +65,7 @@ def count_end(process: Process, *, own_fault: bool) -> None:
 
 
 def may_recover(process: Process) -> bool:
-    """Return whether a restarted process may reuse its saved state. Repeated crashes suggest that it is corrupt."""
+    """Return whether a restarted process may reuse its saved state. Repeated crashes suggest corrupt state."""
     return process.quick_failures < JOURNAL_TRIES
 
 

@@ -1,12 +1,11 @@
-"""`-retry-join`: joins in the background until another member answers.
+"""Implements `-retry-join`, which keeps trying to join in the background until another member answers.
 
-Each attempt resolves the names again and joins all addresses. The next one starts `retry_interval` seconds after the
-end of the previous one. With `retry_max_attempts`, the agent exits when the first attempt and that many retries have
-failed.
+Each attempt resolves the seed names again and contacts all their addresses. Attempts are separated by a pause of
+`retry_interval` seconds, during which the detector also tries the seeds at shorter intervals
+(`serfmp.detector.serf.search`). If `retry_max_attempts` is set, the agent exits after that many failed retries.
 
-All hosts may have the same list. The first one to start then reaches only itself: it keeps trying and does not exit.
-
-Between the attempts, the detector tries the seeds at shorter intervals (`serfmp.detector.serf.search`).
+All hosts may be configured with the same list of seeds. The first host to start can then reach only itself. That does
+not count as a failure, so the agent keeps trying.
 """
 
 from __future__ import annotations
@@ -42,7 +41,10 @@ class RetryJoin:
         self._is_stopped = False
         self._failures = 0
         self._is_alone = False
-        """Whether only the local node answered. This can go on forever, so only the first such attempt is logged."""
+        """Whether the last join attempt reached only the local node.
+
+        A node may stay alone forever, so repeats of this result are not logged.
+        """
 
     def start(self) -> None:
         """Start one attempt to join the `retry_join` addresses, unless there are none or `stop` was called."""

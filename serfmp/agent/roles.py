@@ -58,7 +58,7 @@ class Binder:
             self.keep(listening)
 
     def listen_for_rpc(self, address: str) -> ListeningSocket:
-        """Return the socket for RPC at this address, which may have been bound early. Raise `UserError`."""
+        """Return the RPC listener for `address`, binding it if necessary. Raise `UserError` if binding fails."""
         listening = self._early.pop(address, None)
         if listening is None:
             listening = listen_for_rpc(address)
@@ -66,7 +66,10 @@ class Binder:
         return listening
 
     def bind_all(self) -> dict[str, Descriptors]:
-        """Return the roles that the configuration requires, with their descriptors. Raise `UserError` or OSError."""
+        """Open the descriptors that child processes need, and return them by process type.
+
+        Raise `UserError` or OSError on failure.
+        """
         self._sort_inherited()
         roles = {role.name: found for role in ROLES.values() if (found := role.bind(self)) is not None}
         for name, descriptor in roles.get("discovery", {}).items():
@@ -76,7 +79,7 @@ class Binder:
         return roles
 
     def _sort_inherited(self) -> None:
-        """Keep the previous agent's sockets that fit the configuration. Close the others, so their ports are free."""
+        """Reuse inherited sockets that match the configured addresses. Close the others to free their ports."""
         sockets = self._store.inherited
         udp = find_bound(sockets, socket.SOCK_DGRAM, self.config.dns_addr)
         tcp = find_bound(sockets, socket.SOCK_STREAM, self.config.dns_addr)
@@ -90,11 +93,11 @@ class Binder:
                 bound.close()
 
     def leave_to_next_agent(self) -> None:
-        """Hand the DNS and HTTP sockets, except unix sockets, to systemd if possible, for the next agent."""
+        """Ask systemd to keep the DNS and HTTP sockets open while the agent restarts. Unix sockets are not kept."""
         self._store.leave(self._for_next_agent)
 
     def keep(self, bound: socket.socket | ListeningSocket) -> int:
-        """Keep a socket open until `close`. Return its descriptor."""
+        """Hold a socket open until this `Binder` is closed, and return the socket's file descriptor."""
         if isinstance(bound, ListeningSocket):
             self.listeners.append(bound)
             self._paths.callback(bound.close)
@@ -113,7 +116,7 @@ class Role(NamedTuple):
     name: str
     module: str
     bind: Callable[[Binder], Descriptors | None]
-    """Opens the descriptors. Returns None if the configuration does not require the role."""
+    """Opens the descriptors that the process inherits. Returns None if the process is not needed."""
     nice: int = DEFAULT_NICE
     """Nice value, relative to the agent's. A negative value has no effect without the required privilege."""
     stop_stage: int = 0
@@ -121,13 +124,13 @@ class Role(NamedTuple):
     is_essential: bool = False
     """Whether the agent exits if the process cannot be kept running."""
     saved_state: str = ""
-    """Descriptor name of the shared-memory table in which the process keeps its state across restarts."""
+    """The `Descriptors` key of the shared memory that preserves the process's state across restarts."""
     gets_events: bool = False
-    """Whether the detector keeps events for the process from the start of the agent."""
+    """Whether the detector buffers events for the process from agent startup, before the process subscribes."""
     serves_clients: bool = False
     """Whether the process serves RPC clients, and so needs logs, monitoring reports, certificates and handlers."""
     runs_scripts: bool = False
-    """Whether the role's processes are workers: numbered, started on demand, and able to leave orphaned scripts."""
+    """Whether processes of this type are workers, which start on demand and run handlers."""
 
     def process_name(self, index: int) -> str:
         """Return the name of a process of this role, as in the log."""

@@ -4,17 +4,18 @@
       agent.pid                  its pid, locked as long as it runs
       network                    symlink whose target identifies its network namespace
       bus/                0700   sockets between its processes
-      public/             0750   sockets for monitors, of the group `monitor_group`
+      public/             0750   sockets for monitoring clients; its group is `monitor_group`
 
-BASE is `-runtime-dir`, else `serfmp.system.files.runtime_base`. Without unix sockets, `bus` and `public` stay empty.
+BASE is set by `-runtime-dir`, and defaults to `serfmp.system.files.runtime_base`. Without unix sockets, `bus` and
+`public` stay empty.
 
-On the path to BASE, no directory or link may belong to a user other than root and the agent's own, and no directory may
-be writable by others, unless it is sticky like `/tmp`. Otherwise another user could redirect the path to any directory,
-whose mode the agent would change and whose files it would remove. In a Kubernetes pod, only owners are checked.
+A user who could redirect the path to BASE could make the agent chmod and empty any directory. So every directory and
+link on that path must belong to root or the agent's user. Only sticky directories, like `/tmp`, may be writable by
+others. In a Kubernetes pod, only owners are checked.
 
-NAME contains the node name and a digest of node name and bind address, so that several agents can run on a host. If the
-path would be too long for a unix socket, it is only the digest. If an agent in another network namespace has the same
-name and address, the digest of the later agent also covers its namespace.
+NAME contains the node name and a digest of node name and bind address, so that several agents can run on a host. The
+node name is omitted if the path would be too long for a unix socket. If an agent in another network namespace already
+has the same name and address, the new agent includes its own namespace in the digest.
 
 Forked children do not inherit the lock, so it is released when the supervisor exits. Each start removes the directories
 in BASE whose agents have exited.
@@ -44,11 +45,11 @@ from serfmp.system.sockets import HAS_UNIX_SOCKETS
 from serfmp.text.digests import short_digest
 
 BASE_MODE: Final = 0o711
-"""Runtime directory permissions: other users can reach the `public` subdirectory, but cannot list the contents."""
+"""Permissions that let other users traverse the runtime directory to reach `public`, but not list it."""
 BUS_MODE: Final = 0o700
 PUBLIC_MODE: Final = 0o750
 SNAPSHOT_DIRECTORY_MODE: Final = 0o755
-"""Mode of missing directories on the path of a snapshot. The snapshot itself gets 0600."""
+"""Permissions for any parent directories that the agent creates for its snapshot file. The file itself gets 0600."""
 
 REMOVALS_S: Final = 0.2
 """Time budget in seconds for removing the directories of dead agents at startup.
@@ -176,7 +177,7 @@ class RuntimeDirectory:
 
     @property
     def is_whole(self) -> bool:
-        """Whether all directories exist."""
+        """Whether the `bus` and `public` subdirectories exist."""
         return self.bus.is_dir() and self.public.is_dir()
 
     def has_sockets_of(self, detector: int) -> bool:
@@ -189,7 +190,7 @@ class RuntimeDirectory:
         return not HAS_UNIX_SOCKETS or all((self.public / name).exists() for name in PUBLIC)
 
     def adopt(self, listeners: Iterable[ListeningSocket]) -> None:
-        """Register the unix sockets in the base directory, such as the control socket, for `restore` to recreate."""
+        """Make `restore` also recreate these unix sockets, if they are in the runtime directory's parent."""
         unix = [one for one in listeners if isinstance(one, UnixListener)]
         self._listeners = [one for one in unix if Path(one.path).parent == self.path.parent]
 
@@ -260,12 +261,15 @@ class _LockedError(AddressInUseError):
 
 
 def socket_room(directory: Path) -> float:
-    """Return by how many bytes the path of an agent's directory could be longer; negative if it is too long."""
+    """Return how many bytes longer `directory` could be and still hold unix sockets; negative if already too long."""
     return SOCKET_PATH_LIMIT - _LONGEST_SOCKET - len(os.fsencode(directory)) if HAS_UNIX_SOCKETS else math.inf
 
 
 def _note_network(own: _Place) -> None:
-    """Record the agent's network namespace in a symlink, which is written atomically and needs no disk block."""
+    """Record the agent's network namespace as the target of a symlink.
+
+    Unlike a file, a symlink is written atomically and needs no free disk space.
+    """
     own.remove(_NETWORK)
     if identity := network_identity():
         with suppress(OSError):
@@ -310,10 +314,10 @@ def _give_to_group(directory: _Place, path: Path, group: str) -> None:
 
 
 def lock_snapshot(path: str) -> IO[str]:
-    """Lock the snapshot for this agent, and check that it can be written. Raise `UserError`.
+    """Lock the snapshot until the supervisor exits. Raise `UserError` if it is in use or not writable.
 
-    The snapshot gets replaced, so the lock is on a separate file, and the snapshot cannot be a device or a pipe. The
-    lock is released when the supervisor exits.
+    The agent replaces the snapshot from time to time. It must therefore be a regular file, and the lock uses a separate
+    file.
     """
     place = Path(path)
     prefix = "Failed to start the Serf agent: Error creating Serf: Failed to setup snapshot"

@@ -1,9 +1,11 @@
-"""Notifies the service manager (`sd_notify(3)`), without ever waiting.
+"""Reports the agent's status to a service manager such as systemd (`sd_notify(3)`), without blocking.
 
-The variables of the service manager are removed from the environment, so that neither children nor scripts notify it.
-`READY=1` is sent after the start, joins included, and after each reload; `RELOADING=1` before a reload; `STOPPING=1`
-before the agent stops. `WATCHDOG=1` is sent twice per period while the main loops of all processes run, or the
-supervisor can still restart those that do not.
+`NOTIFY_SOCKET` and related variables are removed from the environment, so that child processes and scripts cannot send
+notifications.
+
+`READY=1` is sent after startup and the initial joins, and after each reload. `RELOADING=1` precedes a reload, and
+`STOPPING=1` precedes shutdown. `WATCHDOG=1` is sent twice per `WATCHDOG_USEC` interval, unless a process hangs and the
+supervisor cannot restart it.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ class ServiceManager:
         self._send(f"READY=1\nSTATUS=Node {config.node}, gossip on {bind}, RPC on {config.rpc_addr}")
 
     def reloading(self) -> None:
-        """Report that a reload begins. `ready` must follow."""
+        """Tell the service manager that a reload is starting. Call `ready` when the reload ends."""
         if not self._is_stopping:
             self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 

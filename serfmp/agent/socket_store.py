@@ -4,7 +4,7 @@ Requests wait in the kernel's queues meanwhile. systemd's file descriptor store 
 until the next agent takes them. If that agent fails to start, the sockets close with it. Clients are then refused
 immediately and try another server, instead of waiting for an answer that never comes.
 
-The unit announces the store in the variable `FDSTORE`, which systemd sets automatically since version 254.
+Sockets are stored only if `$FDSTORE` is nonzero. systemd 254 and later set it automatically.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ FIRST_DESCRIPTOR: Final = 3
 """The first descriptor number that systemd uses for passed sockets (`SD_LISTEN_FDS_START`)."""
 
 WAIT_S: Final = 2.0
-"""Maximum seconds to wait for systemd."""
+"""Maximum seconds to wait for systemd to process a notification."""
 
 
 class SocketStore:
@@ -47,12 +47,15 @@ class SocketStore:
         self._notify(f"FDSTOREREMOVE=1\nFDNAME={NAME}")
 
     def leave(self, descriptors: Sequence[int]) -> None:
-        """Give sockets to systemd, for the next agent."""
+        """Ask systemd to keep these sockets open across an agent restart."""
         if self._is_offered and descriptors:
             self._notify(f"FDSTORE=1\nFDNAME={NAME}", descriptors)
 
     def _notify(self, message: str, descriptors: Sequence[int] = ()) -> None:
-        """Send a message, and wait until systemd has acted on it. After an error, the next agent binds new sockets."""
+        """Send a message to systemd, and wait until systemd has processed it.
+
+        Errors are ignored, because a restarted agent that inherits no sockets binds its own.
+        """
         with suppress(OSError), unix_socket(socket.SOCK_DGRAM) as channel:
             channel.settimeout(WAIT_S)
             channel.connect(f"\0{self._address[1:]}" if self._address.startswith("@") else self._address)

@@ -3,8 +3,8 @@
 The supervisor binds them before it starts other processes, and keeps them: while gossip or rpc restarts, packets and
 connections wait in the kernel's queues. An address in use is therefore a startup error.
 
-RPC listens on TCP, or on a unix socket (`unix:///path`). Users who may write to that socket control the agent: its mode
-is 0660 and its group the agent's, or that of its directory if this has the setgid bit.
+RPC listens on TCP, or on a unix socket (`unix:///path`). Users who may write to that socket control the agent. The
+socket has mode 0660 and belongs to the agent's group, unless a setgid directory overrides the group.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def find_bound(sockets: Sequence[socket.socket], kind: socket.SocketKind, addres
 
 
 def bind_dns(address: str) -> PortSockets:
-    """Bind both sockets for DNS at `IP:PORT`. Raise `UserError`."""
+    """Bind the DNS server's UDP and TCP sockets to `IP:PORT`. Raise `UserError` on failure."""
     host, _, port = address.rpartition(":")
     return _bind_both(
         host.strip("[]"),

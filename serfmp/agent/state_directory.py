@@ -1,7 +1,6 @@
 """Creates and locks `state_dir`, so that two agents never use the same files (`serfmp.process.state_files`).
 
-Its files decide what runs on this host and on others. So no other user may be able to replace the directory or write
-to it, as for the runtime directory.
+The files control what runs across the cluster, so other users must not be able to modify or replace the directory.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ PARENT_MODE: Final = 0o755
 
 
 def lock_state_directory(path: str) -> None:
-    """Create the directory, and lock it until the supervisor exits. Raise `UserError`."""
+    """Create the directory, and lock it until the supervisor exits. Raise `UserError` on failure."""
     prefix = f"Failed to start the Serf agent: cannot use the state directory '{path}'"
     try:
         with containing_directory(path, make_mode=PARENT_MODE, private=True):
@@ -34,7 +33,11 @@ def lock_state_directory(path: str) -> None:
 
 
 def _lock(directory: files.Directory, name: str) -> None:
-    """Lock a file, read-only if possible, so that the agent can start on a failed disk and does not block a remount."""
+    """Lock the file `name`, creating it if needed.
+
+    The file is opened read-only where possible. That works on a failed disk, and does not prevent remounting the disk
+    read-only.
+    """
     if not os.access(name, os.F_OK, dir_fd=directory):
         os.close(files.open_at(directory, name, os.O_RDONLY | os.O_CREAT | files.NONBLOCK, PRIVATE_MODE))
     try:

@@ -65,7 +65,10 @@ EXIT_RESTART: Final = 75
 """Exit code when the agent stops for a restart (EX_TEMPFAIL). The systemd unit treats it as success."""
 
 REPEATED_SIGNAL: Final = 0.05
-"""Seconds within which a second signal is a duplicate: `timeout` and some shells signal both process and group."""
+"""A second stop signal within this many seconds is ignored as a duplicate.
+
+The `timeout(1)` command and some shells signal both a process and its process group.
+"""
 
 START_POLL: Final = 0.05
 """Seconds between checks whether startup is complete, while a requested reload waits for it."""
@@ -131,7 +134,7 @@ class Supervisor:
     def reconfigure(self, fields: Mapping[str, Body], sender: Process | None = None) -> None:
         """Apply new values for these configuration fields, and send them to the processes that need them.
 
-        `sender` is skipped, and a change of only the tags goes only to workers.
+        `sender` is skipped. If only tags changed, just the workers are notified.
         """
         self.config = self.config.changed(fields)
         self.log_hub.set_level(self.config.log_level)
@@ -167,7 +170,10 @@ class Supervisor:
     # --- start --------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Bind the sockets and start all processes; `loop` must run afterwards. Raise `UserError` or OSError."""
+        """Bind the sockets and start all processes; `loop` must run afterwards.
+
+        Raise `UserError` or OSError on failure.
+        """
         self.terminal.output("Starting Serf agent...")
         self._runtime = RuntimeDirectory(self.config)
         if self.config.snapshot_path:
@@ -354,7 +360,7 @@ class Supervisor:
         self.stop(EXIT_RESTART_BUDGET)
 
     def _give_up_name(self) -> None:
-        """Handle losing a name conflict. Serf exits with 0, but the systemd unit must show a failure."""
+        """Report a lost name conflict. Under our systemd unit, exit with an error, although Serf exits with 0."""
         self.log("WARN", "Serf shutdown detected, quitting")
         if self.service.restarts_on_terminate:
             remedy = "change this host's hostname, or set node_name"

@@ -18,7 +18,7 @@ from serfmp.wire.host_protocol import VERSION
 
 
 class Surroundings(msgspec.Struct, frozen=True):
-    """The environment variables, working directory and limits of an import. Handlers of one module may differ here."""
+    """The environment variables, working directory and resource limits under which a handler's module is imported."""
 
     variables: frozenset[tuple[bytes, bytes]]
     directory: str
@@ -36,12 +36,12 @@ class Request(msgspec.Struct, frozen=True):
     functions: list[str]
     """The functions that the configuration refers to."""
     is_search: bool
-    """Whether to report the module's handlers and source code, rather than only errors."""
-    reads_options: bool
-    """Whether to first scan the decorators for literal `env`, `env_file` or `cwd` options.
+    """Whether to search the module for decorated handlers, and report them with its source code.
 
-    If there are any, they are reported and the import is skipped.
+    Otherwise, the trial only checks that the module imports and that `functions` can be called.
     """
+    reads_options: bool
+    """Whether to return a decorator's literal `env`, `env_file` or `cwd` options, if any, instead of importing."""
 
 
 class Found(msgspec.Struct):
@@ -53,15 +53,15 @@ class Found(msgspec.Struct):
     function: str
     """How a handler process finds the function: its variable name in the module, or `@` plus the handler's name."""
     origin: str
-    """Identifies the function across all processes that import it."""
+    """The handler's file and position, such as `/app/hooks.py#2`, for detecting duplicates."""
     declared: str
     """The decorators' filters and options, used to detect conflicting declarations."""
     is_own: bool
     """Whether the inspected module declared the handler itself, rather than importing it."""
     fault: str
-    """Why the function is inaccessible, as when another decorator hides it; empty if it is accessible."""
+    """Why the handler cannot be called; empty if it can."""
     is_left_out: bool = False
-    """Whether the handler is skipped, because the inspected module imports its module but not the function."""
+    """Whether the handler is skipped because it is defined in another module and was not imported by name."""
 
 
 class Report(msgspec.Struct):
@@ -70,12 +70,15 @@ class Report(msgspec.Struct):
     errors: list[str]
     handlers: list[Found] = []
     code: str = ""
-    """The packed source text, in hexadecimal digits."""
+    """The handler module's compressed source code, as returned by `Code.pack`, in hexadecimal."""
     directory: str = ""
     has_raised: bool = False
     """Whether the import raised an exception."""
     options: str = ""
-    """A decorator's literal `env`, `env_file` and `cwd` options, as JSON. If set, the import was skipped."""
+    """The `env`, `env_file` and `cwd` options found in a decorator's source, as JSON.
+
+    If set, the import was skipped and must be retried with these options.
+    """
 
 
 class TrialImport:
@@ -146,7 +149,10 @@ class TrialImport:
         return ours
 
     def _find_report(self) -> bytearray:
-        """Return the last line if it is a report. On Windows, `faulthandler` also prints handled exceptions."""
+        """Return the JSON report from the last output line, if any.
+
+        On Windows, `faulthandler` output may precede it.
+        """
         received = self.received
         line = received[received.rfind(b"\n", 0, -1) + 1 :] if received.endswith(b"\n") else bytearray()
         return line if line.startswith(b"{") else bytearray()

@@ -1,17 +1,15 @@
 """Kills child processes whose main loop is stuck, but spares those that are only waiting for a CPU.
 
-Every main loop records heartbeats in shared memory. After `STALE_AFTER` seconds without one, a process counts as stuck:
+Every main loop records heartbeats in shared memory. A process silent for `STALE_AFTER` seconds is stuck if it is
+suspended, or has used `RAN_LIMIT` of CPU time in one iteration. A process merely waiting for a CPU is spared, because a
+replacement would wait too. Any other process gets `PATIENCE` seconds, in case it is blocked on a disk or the GIL.
 
-* immediately, if it is stopped, or if its running loop has used `RAN_LIMIT` of CPU time in one iteration;
-* never, while it waits for a CPU and has used less than that: a new process would wait just as long;
-* otherwise after `PATIENCE`. It may wait for a disk, or for the GIL, which a CPU-starved thread can hold.
-
-Time does not count while the supervisor itself was late, because the whole process tree was stopped or the host was
-suspended. A new interpreter has `START_LIMIT` for its imports.
+If the supervisor itself was paused, as when the host is suspended, that time is not counted against its children. A
+newly started interpreter is allowed `START_LIMIT` seconds to import its modules.
 
 A stuck process gets SIGABRT, at which faulthandler writes its stack to standard error, and SIGKILL after `STACK_TIME`.
-macOS and Windows show every process as runnable, so waiting for a CPU is excused only for `PATIENCE`.
-Heartbeats are checked once a second, and more often while a process is late. All times are in seconds.
+macOS and Windows show every process as runnable, so waiting for a CPU is excused only for `PATIENCE`. Heartbeats are
+checked once a second, and more often while a heartbeat is overdue. All times are in seconds.
 """
 
 from __future__ import annotations
@@ -32,19 +30,20 @@ if TYPE_CHECKING:
     from serfmp.process.heartbeat import HeartbeatPage, Stamp
 
 START_LIMIT: Final = 20.0 if CAN_FORK else 60.0
-"""Seconds within which a process started by exec must be ready. At agent startup, this applies to all processes.
+"""Seconds that a child may take to become ready, during agent startup or whenever it is started by exec.
 
-Without fork they all load their modules concurrently, perhaps while the host boots and a virus scanner reads each file.
+Platforms without fork need longer. There, all children import their modules concurrently, perhaps while the host boots
+and a virus scanner reads each file.
 """
 
 POLL_INTERVAL: Final = 1.0
-"""Seconds between two checks while no process is late."""
+"""Seconds between heartbeat checks while no heartbeat is overdue."""
 
 POLL_OFFSET: Final = 0.05
-"""Seconds by which each check follows the periodic wake-up of the other processes."""
+"""The watchdog checks heartbeats this many seconds after the other processes' periodic wake-up."""
 
 CLOSE_INTERVAL: Final = 0.25
-"""Seconds between two checks while a process is late."""
+"""Seconds between heartbeat checks while a heartbeat is overdue."""
 
 LATE_AFTER: Final = 0.25
 """Heartbeat age in seconds at which a process counts as late."""
@@ -73,10 +72,10 @@ STACK_TIME: Final = 0.5
 class _Observation(Struct):
     generation: int
     fresh_at: float
-    """When the process's loop was last known to run, moved forward by the supervisor's own lag since then."""
+    """Time of the process's last heartbeat, adjusted so that supervisor stalls do not count against the process."""
     stamped_at: float
     late_since: float = 0.0
-    """When a check first found the process late; 0.0 if it is not."""
+    """When the watchdog first noticed that the process's heartbeat was overdue; 0.0 if it is on time."""
     aborted_at: float = 0.0
 
 

@@ -1,9 +1,9 @@
-"""Sends log lines from the supervisor to a child: to rpc, for its monitors, or to the logger process.
+"""Sends log lines from the supervisor to the RPC or logger process.
 
 The supervisor never waits for the reader. Up to `QUEUE_LIMIT` lines are queued; then the oldest are dropped and
-counted, and the reader sees a gap in their numbers. The feed has its own socket pair, so that a flood of lines
-delays no control frame. To reduce per-message overhead, lines that follow each other within `INTERVAL`
-seconds are sent together. While no client follows the log, they wait for up to `UNREAD_INTERVAL`.
+counted, and the reader sees a gap in their numbers. The feed has its own socket pair, so that a flood of lines delays
+no control frame. To reduce per-message overhead, lines that follow each other within `INTERVAL` seconds are sent
+together. While no client follows the log, lines are delayed by up to `UNREAD_INTERVAL`.
 
 The supervisor keeps both sockets open, so that a restarted reader can continue. A feed with a minimum level numbers
 only the lines that it sends.
@@ -35,7 +35,7 @@ INTERVAL: Final = 0.05
 """Seconds between sends of partial batches of log lines."""
 
 UNREAD_INTERVAL: Final = 5.0
-"""Seconds between sends of partial batches while no client of the child follows the log."""
+"""Seconds that log lines may wait to fill a batch while no RPC client is following the log."""
 
 
 class LogFeed:
@@ -58,11 +58,11 @@ class LogFeed:
         """Number of lines lost because the reader was too slow."""
 
     def set_level(self, level: str) -> None:
-        """Set the minimum level of lines."""
+        """Set the lowest log level to forward."""
         self._threshold = level_number(level)
 
     def set_readers(self, has_readers: bool) -> None:
-        """Record whether any client of the child follows the log. If so, send the queued lines immediately."""
+        """Record whether the receiving process has clients following the log. If so, send queued lines immediately."""
         self._has_readers = has_readers
         if has_readers:
             self._on_timer()
@@ -96,7 +96,7 @@ class LogFeed:
         self._send()
 
     def close(self) -> None:
-        """Close both ends."""
+        """Close both ends of the socket pair."""
         self._loop.remove(self._socket)
         self._socket.close()
         self.reader.close()

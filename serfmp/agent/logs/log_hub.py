@@ -1,6 +1,6 @@
-"""The agent's log in the supervisor: collects the lines of all processes and passes them to the outputs.
+"""Collects the log lines of all the agent's processes and passes them to the outputs.
 
-Each output gets the lines of all levels, in order, and must never block. New monitors get the last `RING_LINES` lines.
+Each output gets every line, in order, and must never block. Recent lines are kept for `serfmp monitor`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from serfmp.process.loop import Loop
 
 
 class LogHub:
-    """Numbers lines and passes them to `outputs`."""
+    """Gives each log line a sequence number and passes the line to every callback in `outputs`."""
 
     def __init__(self) -> None:
         self.recent: deque[LogLine] = deque(maxlen=RING_LINES)

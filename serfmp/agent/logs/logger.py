@@ -7,7 +7,8 @@ failure is logged once, and again with the number of lost lines when the destina
 The log file is reopened when its path points to a different file, which is checked before a write, at most once a
 second. SIGHUP also reopens it. So log rotation works with and without a signal.
 
-This process stops last, when the feed has ended and all lines are written, or the disk has hung for too long.
+This process stops last, when the supervisor's log stream has closed and all lines are written, or the disk has hung for
+too long.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ FILE_MODE: Final = 0o640
 
 
 def open_log_file(path: str) -> int:
-    """Return the descriptor of a log file, which is created if it is missing. Raise OSError."""
+    """Open or create a log file and return its descriptor. Raise OSError on failure."""
     # Without O_NONBLOCK a pipe without a reader would block the start; this way it is an error.
     descriptor = open_file(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | NONBLOCK, FILE_MODE)
     make_blocking(descriptor)
@@ -156,7 +157,7 @@ class LogWriter:
         self._characters += len(line.text)
 
     def flush(self) -> None:
-        """Write the queue, unless the thread is still writing."""
+        """Pass the queued lines to the writer thread, unless it is busy."""
         if self._writing or not self._queue:
             return
         lines, self._queue, self._characters = self._queue, [], 0
@@ -180,7 +181,7 @@ class LogWriter:
 
 
 class Logger:
-    """Reads lines from the feed and passes them to the writers."""
+    """Forwards log lines from the supervisor to the log file and syslog."""
 
     def __init__(self, child: Child) -> None:
         self._child = child

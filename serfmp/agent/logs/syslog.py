@@ -1,8 +1,8 @@
-"""Writes log lines to the syslog daemon of the host, as Serf does: identity `serf`, INFO as NOTICE.
+"""Writes log lines to syslog. As in Serf, the tag is `serf`, and INFO maps to NOTICE.
 
 `SyslogConnection` may block, so only the logger process uses it. Messages are datagrams, or parts of a stream if the
-daemon has a stream socket. In a stream, a line feed ends the message, so those within it are written as `#012`.
-On macOS the C library writes the lines, unless the configuration names a socket.
+daemon has a stream socket. In a stream, a line feed ends the message, so embedded line feeds are written as `#012`. On
+macOS the C library writes the lines, unless the configuration names a socket.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ class SyslogConnection:
         self._facility = SYSLOG_FACILITIES[facility]
         self._socket: socket.socket | None = None
         self._pid = os.getppid()
-        """The supervisor's pid, because the log lines come from the whole agent."""
+        """The pid shown in syslog messages. The supervisor's pid is used to represent the whole agent."""
 
     def write(self, lines: Iterable[LogLine]) -> None:
-        """Send lines. Raise OSError if the daemon does not run."""
+        """Send lines to syslog. Raise OSError if the daemon is not running."""
         for line in lines:
             if NEEDS_SYSLOG_CALL and not self._path:
                 call_syslog(IDENTITY, self._priority(line), f"{line.component}: {line.text}")

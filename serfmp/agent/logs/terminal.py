@@ -36,7 +36,7 @@ INDENT: Final = "    "
 
 
 class Terminal:
-    """Writes messages and log lines to `descriptor`, as configured."""
+    """A non-blocking writer for the agent's console output."""
 
     def __init__(self, loop: Loop, config: AgentConfig, descriptor: int = 1) -> None:
         self._is_json = config.log_json
@@ -58,7 +58,7 @@ class Terminal:
         self._threshold = level_number(level)
 
     def output(self, text: str) -> None:
-        """Write a `==>` line."""
+        """Print a status message, such as `==> Serf agent running!`."""
         self._write(self._json("INFO", text) if self._is_json else f"==> {text}\n")
 
     def raw(self, text: str) -> None:
@@ -74,7 +74,7 @@ class Terminal:
             self._write(self._json("INFO", text.strip()))
 
     def banner(self, config: AgentConfig) -> None:
-        """Write the banner. `Advertise addr` is not aligned, as in Serf."""
+        """Print the startup banner. `Advertise addr` is deliberately misaligned to match Serf."""
         has_web_ui = config.http_addr and not config.http_addr.startswith("unix:")
         rows = [
             ("Node name", f"'{config.node}'"),
@@ -116,7 +116,7 @@ class Terminal:
         self._flush()
 
     def explain(self, errors: Terminal) -> None:
-        """Write the log lines that were held back to standard error, because the start has failed."""
+        """Explain a failed startup by writing the buffered log lines to `errors`, the terminal for stderr."""
         held, self._held = self._held, None
         for line in held or ():
             errors.raw(f"{line}\n")
