@@ -4,4 +4,4 @@ from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
 Plain: TypeAlias = bool | int | float | str | bytes | Sequence["Plain"] | Mapping[str, "Plain"] | None
-"""A value that a command prints: a cell of a table, or JSON after `with_text`."""
+"""A value that a command can print in a table, or as JSON after conversion by `with_text`."""

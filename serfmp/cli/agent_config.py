@@ -1,4 +1,4 @@
-"""Builds and checks the configuration of an agent, for its start, `agent -check`, `doctor` and `init`."""
+"""Builds and validates the agent's configuration. Used by the `agent`, `doctor` and `init` commands."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from serfmp.text.escaping import visible
 
 
 def import_handlers(config: AgentConfig, warnings: list[str]) -> AgentConfig:
-    """Import the Python handlers, and return `config` with them added. Append to `warnings`. Raise `UserError`."""
+    """Import the Python handlers, and return `config` with them added. Raise `UserError` if an import fails."""
     from serfmp.agent.python_modules import Inspection
 
     inspection = Inspection(config)
@@ -40,13 +40,13 @@ def configure(
     imports: Callable[[AgentConfig, list[str]], AgentConfig] = import_handlers,
     accepts_expired: bool = False,
 ) -> AgentConfig:
-    """Return the configuration that an agent starts with. Raise `UserError` with all mistakes if it is invalid.
+    """Build the agent's configuration, or raise `UserError` listing every problem.
 
-    Pass `starts` when starting an agent, after reading `source`. The log file is then created, the first error has
-    Serf's wording, and file and handler warnings are left to the agent's log. Without `starts`, nothing is changed.
-    `imports` is called if there are Python handlers.
+    Pass `starts=True` only if the agent is about to start, and call `source.read()` first. In that mode, the log file
+    is created, the first error uses Serf's wording, and the agent later logs `source.latest.warnings`. `imports` is
+    called to load any Python handlers.
 
-    Gossip and DNS do not need the RPC certificate, so its expiry is only a warning with `starts` or `accepts_expired`.
+    If `starts` or `accepts_expired` is true, an expired RPC certificate is only a warning: gossip and DNS still work.
     """
 
     def check(config: AgentConfig, is_valid: bool) -> AgentConfig:

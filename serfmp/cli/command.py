@@ -49,16 +49,19 @@ Losing one only changes the output, or makes the command do less.
 
 
 class Command(click.Command):
-    """A command of `serfmp`.
+    """A `serfmp` command, configured by the following constructor arguments.
 
-    `usage` follows its name in the help, and `examples` are whole command lines. `acts`: it does more than print, so
-    lost output does not change its exit code. `of_serf`: Serf has the same command. `flags_first`: flag parsing stops
-    at the first word (positional argument), as in Serf. `prefix` precedes errors, and `error_code` is the exit code
-    after them. `uses_stderr`: errors go to stderr; Serf prints most of them to stdout.
-
-    With more than `max_words` words, `find_mistakes` yields nothing, because the command fails with Serf's error.
-    `word_flags` maps flags to regexes, for hints: a matching word was probably meant as the value of that flag.
-    `no_words` follows the error for a word that the command does not take.
+    * `usage` follows the command's name in the help, and `examples` are whole command lines.
+    * `acts`: the command has side effects, so a failure to write its output does not change the exit code.
+    * `of_serf`: Serf has the same command.
+    * `flags_first`: flag parsing stops at the first positional argument, as in Serf.
+    * `prefix` is printed before errors, and `error_code` is the exit code after an error.
+    * `uses_stderr`: errors go to stderr. Serf prints most errors to stdout.
+    * `max_words`: with more positional arguments than this, the command fails anyway, so warnings about likely mistakes
+      are skipped.
+    * `word_flags` maps flags to regexes, for hints: a matching positional argument was probably meant as that flag's
+      value.
+    * `no_words` is appended to the error about an unexpected positional argument.
     """
 
     def __init__(
@@ -114,11 +117,11 @@ class Command(click.Command):
         return self.acts
 
     def variant_for(self, _args: Sequence[str]) -> Command:
-        """Return this command. A subclass returns a modified copy if an argument changes error reporting."""
+        """Return this command. Override this to choose the error stream or exit code based on the arguments."""
         return self
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Pass the arguments to click in a form that it reads as Serf would. Raise `UsageError`."""
+        """Parse the arguments using Serf's flag syntax. Raise `UsageError` if they are invalid."""
         line = self.split(args)
         if line.errors:
             raise FlagError("\n".join(line.errors))
@@ -164,7 +167,7 @@ class Command(click.Command):
         return [" ".join(paragraph.split()) for paragraph in (self.help or "").split("\n\n")]
 
     def flag_texts(self) -> list[tuple[str, str]]:
-        """Return each flag that is not hidden as the help shows it, with its description."""
+        """Return a (syntax, description) pair for each flag shown in the help."""
         entries = []
         for name, option in self.flags.items():
             if option.hidden:
@@ -185,7 +188,7 @@ class Operation(click.Command):
         self.acts = acts
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments as normalized by the group. Raise `UsageError` for a wrong argument count."""
+        """Parse the subcommand's arguments. Raise `UsageError` for a wrong argument count."""
         try:
             with _checking_variables():
                 return super().parse_args(ctx, args)
@@ -201,7 +204,8 @@ class Operation(click.Command):
 class Group(Command, click.Group):
     """A command whose first positional argument selects an `Operation`. The operation's flags may precede its name.
 
-    A `hidden` operation is the default: it gets all words if the first word is not the name of another operation.
+    An operation marked `hidden` is the default. It runs, with all positional arguments, if the first argument matches
+    no other operation.
     """
 
     command_class = Operation
@@ -252,7 +256,10 @@ class Group(Command, click.Group):
         return [str(operation.name), *(flag for flag in line.flags if split_flag(flag)[0] in own), "--", *words]
 
     def find_mistakes(self, args: Sequence[str]) -> Iterator[str]:
-        """Yield likely mistakes, ignoring `true` and `false`, which are values in `value set KEY -wait true`."""
+        """Yield warnings about likely mistakes in `args`.
+
+        `true` and `false` never cause a warning, because they are legitimate arguments in `value set KEY -wait true`.
+        """
         return super().find_mistakes([word if word not in {"true", "false"} else "" for word in args])
 
     def _explain_unknown(self, word: str) -> str:

@@ -1,8 +1,8 @@
-"""Serf's syntax of flags, and the kinds of flags that commands declare besides plain `click.option`.
+"""Parses Serf-style flags, and provides helpers for declaring them.
 
 `-x v`, `-x=v`, `--x v` and `--x=v` are the same; a boolean takes a value only after `=`. Flags may follow a command's
 words (positional arguments), except in commands that Serf has: there the first word ends the flags. `--` always ends
-them. A lone `-` is a word. The last value of a flag counts, unless it can be repeated.
+them. A lone `-` is a word. If a single-valued flag is repeated, the last value wins.
 
 click's parser would refuse `-x=false`, read `-abc` as three flags, and stop at the first mistake. That parser is a
 private API, so instead of replacing it, `split_line` rewrites each flag to the unambiguous `-x=v`.
@@ -40,7 +40,10 @@ _CONSUL_FLAGS: Final = {
     "token": ("rpc-auth", "use -rpc-auth"),
     "ui": ("http-addr", "-http-addr enables the web UI"),
 }
-"""Maps a Consul flag to a serfmp flag and a hint. Only commands with that serfmp flag show the hint."""
+"""Maps each Consul flag to (related serfmp flag, hint).
+
+The hint is shown only if the current command accepts the related flag.
+"""
 
 _TRUE: Final = frozenset({"1", "t", "T", "true", "TRUE", "True"})
 _FALSE: Final = frozenset({"0", "f", "F", "false", "FALSE", "False"})
@@ -49,7 +52,7 @@ _FALSE: Final = frozenset({"0", "f", "F", "false", "FALSE", "False"})
 class UsageError(UserError):
     """A mistake on the command line. `main` prints the text, and then a hint on stderr (`serfmp.cli.hints`).
 
-    The hint is the `advice` and a line to try: the typed one with these `flags` and `words`, or another `command`.
+    The hint shows `advice` and a corrected command line, built from `command`, `flags` and the positional `words`.
     """
 
     def __init__(
@@ -76,7 +79,7 @@ class FlagError(UsageError):
 
 
 def boolean(value: str | bool) -> bool:
-    """Return the value of a boolean flag, in one of Serf's spellings. Raise `ValueError`."""
+    """Parse a boolean flag value. Raise `ValueError` unless Serf accepts the spelling."""
     if isinstance(value, bool):
         return value
     if value not in _TRUE | _FALSE:
@@ -85,12 +88,12 @@ def boolean(value: str | bool) -> bool:
 
 
 def integer(value: str | int) -> int:
-    """Return a whole number, which may have a prefix such as `0x`. Raise `ValueError`."""
+    """Parse an integer such as `42` or `0x2a`. Raise `ValueError` if it is malformed."""
     return int(value, 0) if isinstance(value, str) else value
 
 
 def duration(value: str | float) -> float:
-    """Return the seconds of a duration such as `1m30s`. Raise `ValueError`."""
+    """Convert a duration such as `1m30s` to seconds. Raise `ValueError` if it is malformed."""
     if not isinstance(value, str):
         return value
     try:
@@ -135,7 +138,7 @@ def format_flag(
 
 
 def invalid_format(text: str, formats: Sequence[str] = FORMATS) -> UsageError:
-    """Return an error whose hint names the formats."""
+    """Return the error for an invalid `-format`, listing the valid choices."""
     return UsageError(text, advice=f"The formats are {listed(formats, 'and')}.", flags=["-format=json"])
 
 
@@ -181,9 +184,9 @@ class Line(NamedTuple):
 def split_line(
     args: Sequence[str], options: Mapping[str, click.Option], *, flags_first: bool, never_values: Collection[str]
 ) -> Line:
-    """Sort arguments into flags and words. `options` are the known flags by their names without a dash.
+    """Split `args` into flags and positional arguments. `options` maps flag names, without the dash, to options.
 
-    The flags in `never_values` are not taken as the value of the flag before them.
+    A flag in `never_values` cannot be consumed as another flag's value, as `-dry-run` would be in `-skip -dry-run`.
     """
     line = Line([], [], [])
     rest = deque(args)
@@ -211,7 +214,7 @@ def before_dashes(args: Sequence[str]) -> Sequence[str]:
 
 
 def _read_flag(word: str, rest: deque[str], options: Mapping[str, click.Option], never_values: Collection[str]) -> str:
-    """Return a flag as `-name=value`. A value in the next word is removed from `rest`. Raise `FlagError`."""
+    """Normalize a flag to `-name=value`, popping the value from `rest` if needed. Raise `FlagError` if invalid."""
     name, equals, value = split_flag(word)
     if not name or name.startswith("-"):
         raise FlagError(f"bad flag syntax: {word}")
@@ -245,7 +248,7 @@ def _read_flag(word: str, rest: deque[str], options: Mapping[str, click.Option],
 
 
 def invalid_value(option: click.Parameter, text: str) -> FlagError:
-    """Return Serf's error for a value that the type of a flag refuses."""
+    """Return the error, in Serf's wording, for a flag value that cannot be parsed, such as `abc` for a number."""
     what = f'boolean value "{text}" for' if is_boolean(option) else f'value "{text}" for flag'
     return FlagError(f"invalid {what} {option.opts[0]}: parse error")
 

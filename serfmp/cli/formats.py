@@ -30,11 +30,11 @@ WHOLE: Final = frozenset({"name", "node", "address", "status", "state", "service
 _LEAST_WIDTH: Final = 12
 """Minimum width to which a table column may be truncated. With less room, the column is omitted."""
 _CONTENT: Final = frozenset({"seen", "sentence", "value"})
-"""Columns with a table's main content. They get space first: half the free width, if they need it."""
+"""Free-text columns that get priority when a table is too wide for the terminal."""
 _FORMULA: Final = r"(?![+-]([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?\Z) *[-+=@\uff0d\uff0b\uff1d\uff20]"
-"""Matches the start of a spreadsheet formula, but not a number.
+"""Matches text that a spreadsheet would run as a formula, but not signed numbers.
 
-Some programs skip spaces and accept full-width signs.
+Leading spaces and full-width Unicode operators match too, because some spreadsheets accept them.
 """
 _BOLD: Final = "1"
 _COLORS: Final = {
@@ -43,7 +43,7 @@ _COLORS: Final = {
     **dict.fromkeys(("failed", "missing", "surplus", "error", "failing", "unreachable"), "31"),
     **dict.fromkeys(("unhealthy", "interrupted", "unknown"), "31"),
 }
-"""ANSI colors of cells with exactly this text."""
+"""Maps status words to the ANSI color codes used for them in tables."""
 
 
 def format_rows(
@@ -52,7 +52,7 @@ def format_rows(
     cells: Sequence[Sequence[Plain]],
     objects: Sequence[Plain] | None = None,
 ) -> str:
-    """Return rows as `jsonl`, `csv` or `table`; see `serfmp.cli.output.show`."""
+    """Format `cells` as `jsonl`, `csv` or `table`. For `jsonl`, `objects` takes precedence."""
     if form == "jsonl":
         found = objects or [dict(zip(columns, row, strict=True)) for row in cells]
         return "".join(f"{json_text(value)}\n" for value in found)
@@ -117,8 +117,8 @@ def fit(
 ) -> dict[str, int]:
     """Return column widths that fit a terminal of this `width`. `widths` has each column's widest cell.
 
-    Columns of `whole` stay as they are. The others are added in `order`, the most important first (by default those of
-    `_CONTENT`, then from left to right), as long as there is room for `_LEAST_WIDTH` of each; then the widest are cut.
+    Columns in `whole` keep their full width. The others are narrowed, widest first, and dropped if they would become
+    too narrow to read. `order` ranks them, most important first. By default, `_CONTENT` columns rank highest.
     """
     room = free = max(0, width + len(_GAP) - sum(need + len(_GAP) for name, need in widths.items() if name in whole))
     cuttable: dict[str, int] = {}

@@ -128,7 +128,7 @@ def _try(words: Sequence[str]) -> str:
 
 
 def _guess_line(command: Command, args: Sequence[str]) -> Line:
-    """Return the flags and words that the arguments were probably meant to be."""
+    """Parse a mistyped command line into what the user probably meant."""
     options = command.flags
     head = before_dashes(args)
     guessed: list[str] = []

@@ -1,12 +1,12 @@
 """The entry point of the command line: finds the command, runs it and prints its errors, as Serf does.
 
-- `-v` or `--version` before `--` prints the version. Commands that Serf lacks accept only a lone `--version`, because
-  users take `-v` for "verbose", and the exit code 0 would mean that the command has acted.
-- `-h`, `-help` or `--help` anywhere before `--` prints help to stdout, with exit code 0. Without a command, the list
-  of commands is printed to stderr. The exit code is 127 then, and for an unknown command.
-- A mistake gets two lines: what is wrong, and on stderr what to type. Serf prints the help instead of the second.
-- Unless a command defines others, exit codes are 0 or 1: the result of the action, even if its output cannot be
-  written. Only commands that do nothing but print fail on a full disk. A reader that closes the pipe is no error.
+- `-v` or `--version` before `--` prints the version. Commands that Serf lacks accept only a lone `--version`. Otherwise
+  a user who meant "verbose" would get exit code 0 from a command that never ran.
+- `-h`, `-help` or `--help` anywhere before `--` prints help to stdout, with exit code 0. Without a command, the list of
+  commands is printed to stderr. A missing or unknown command exits with 127.
+- A usage error prints what is wrong, then a suggested fix on stderr. Serf prints the full help instead of a fix.
+- The exit code is 0 or 1, unless a command defines others. Output errors, such as a full disk, change the exit code
+  only for read-only commands. A broken pipe is not an error.
 - The module of a command is imported when the command runs, so that `serfmp members` does not load the agent.
 
 click's own `main` is not used: it has other exit codes, and on Windows it expands `*` and `~` in arguments.
@@ -33,7 +33,10 @@ from serfmp.text.escaping import visible, visible_lines
 EXIT_NO_COMMAND: Final = 127
 
 COLLECTION_THRESHOLD: Final = 200_000
-"""Number of new objects after which the garbage collector runs. Listing 10,000 members creates fewer."""
+"""Number of new objects that triggers garbage collection.
+
+It is high enough that listing 10,000 members never pauses for a collection.
+"""
 
 _VERSION_FLAGS: Final = frozenset({"-v", "--version"})
 _HELP_FLAGS: Final = frozenset({"-h", "-help", "--help"})
@@ -144,7 +147,7 @@ def _run(command: Command, words: list[str]) -> int:
 
 
 def _report_mistakes(command: Command, words: list[str]) -> None:
-    """Warn of each likely mistake. Raise `UsageError` if the user declines to continue."""
+    """Warn about likely mistakes on the command line. Raise `UsageError` if the user declines to continue."""
     if texts := list(command.find_mistakes(words)):
         *others, last = texts
         for text in others:

@@ -15,7 +15,7 @@ from serfmp.system.terminal import can_ask, is_terminal, may_be_unattended
 from serfmp.text.escaping import visible
 
 ANSWER_TIME: Final = 30.0
-"""Timeout in seconds for a confirmation prompt that may be unattended."""
+"""Seconds to wait for confirmation when nobody may be at the terminal."""
 
 
 def warn(text: str) -> None:
@@ -26,8 +26,8 @@ def warn(text: str) -> None:
 def confirm(text: str, *, is_irreversible: bool = False) -> None:
     """Print a warning. If run interactively, ask whether to continue, and raise `FlagError` for any answer but yes.
 
-    A command that `is_irreversible` also asks behind a wrapper, such as a script. If the prompt expires, the command
-    continues, unless it is irreversible and has no wrapper.
+    By default, scripts are not prompted, and a timeout means yes. With `is_irreversible`, scripts on a terminal are
+    prompted too, and directly typed commands abort on timeout.
     """
     warn(text)
     if not can_ask(through_wrapper=is_irreversible):

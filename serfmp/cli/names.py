@@ -14,10 +14,10 @@ from serfmp.client import Client
 from serfmp.errors import SerfmpError
 
 REQUEST_LIMIT_S: Final = 1.0
-"""Seconds to wait for names from the agent."""
+"""Seconds to wait for the agent to supply shell completions."""
 
 _SAFE_NAME: Final = r"[\w.][\w.:@+/-]*"
-"""Pattern of the names that are safe to offer: bash would run the command in a name such as `$(reboot)`."""
+"""Matches names that are safe for shell completion. Bash would execute a name such as `$(reboot)`."""
 
 
 def member_names(context: click.Context, _parameter: click.Parameter, _typed: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Delays cluster changes on a newly started agent without seeds, which an existing cluster may still contact."""
+"""Delays commands on a newly started agent without seeds, to give an existing cluster time to contact it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from serfmp.model.doubt import JUST_STARTED, NEW_TIME, Doubt, read_doubt
 def await_cluster(client: Client) -> None:
     """Wait while a newly started agent without seeds may still be contacted by its cluster.
 
-    The agent may be on a reinstalled seed host, and the command would otherwise act on that host alone.
+    A reinstalled seed host looks like a one-node cluster until its peers reconnect. Acting earlier would miss them.
     """
 
     def is_new() -> bool:

@@ -1,6 +1,6 @@
 """Output of commands: results and errors on stdout, as in Serf, in the format that `-format` names.
 
-Names, tags and other text of the cluster must go through `visible`, `visible_lines` or `go_json`: it can contain
+Pass names, tags and other remote strings through `visible`, `visible_lines` or `go_json`. They can contain
 control characters, which the operator's terminal would obey.
 """
 
@@ -30,11 +30,11 @@ class OutputError(Exception):
     def __init__(self, error: OSError) -> None:
         super().__init__(error.strerror or str(error))
         self.is_closed = is_closed_pipe(error)
-        """Whether the reader has closed the pipe, which is no error."""
+        """Whether the reader closed the pipe, which is not treated as a failure."""
 
 
 _failure: Final[list[OSError]] = []
-"""The first error of writing to stdout. After it, nothing more is written."""
+"""The first error raised while writing to stdout. Later output is discarded."""
 
 
 def open_streams() -> None:
@@ -52,7 +52,7 @@ def open_streams() -> None:
 
 
 def write(text: str) -> None:
-    """Write to stdout. An error does not end the command, whose action matters more; `flush` reports it."""
+    """Write to stdout. Errors are deferred until `flush`, so that the command can finish its work."""
     if not _failure:
         try:
             sys.stdout.write(text)
@@ -66,7 +66,7 @@ def say(text: str = "") -> None:
 
 
 def try_flush() -> None:
-    """Flush stdout. An error does not end the command, as in `write`."""
+    """Flush stdout, saving any error for `flush` to report later."""
     if not _failure:
         try:
             sys.stdout.flush()
@@ -97,7 +97,7 @@ def log_line(command: str, level: str, text: str) -> None:
 
 
 def describe_connection(error: Exception | None) -> str:
-    """Return the status line that a watch command prints after a connection error or, for None, a reconnect."""
+    """Return a "Connection lost" message for `error`, or "Reconnected" if `error` is None."""
     return "Reconnected" if error is None else f"Connection lost, retrying: {error}"
 
 
@@ -113,9 +113,9 @@ def show(
     cells: Sequence[Sequence[Plain]],
     objects: Sequence[Plain] | None = None,
 ) -> None:
-    """Print a result in a format other than text: `value` as json, or `cells` as jsonl, csv or table.
+    """Print a result in the format `form`. Raise `UsageError` for an unknown format.
 
-    `objects` are the rows for jsonl, if they differ from the cells. Raise `UsageError` for an unknown format.
+    `json` prints `value`. `csv` and `table` print `cells`. `jsonl` prints `objects`, falling back to `cells`.
     """
     if form == "json":
         say(go_json(value))

@@ -53,7 +53,7 @@ def rejoin_flags(command: Command, args: Sequence[str]) -> tuple[list[str], list
 def is_called_by_powershell(args: list[str]) -> bool:
     """Return whether PowerShell ran this command.
 
-    This inspects the parent processes, because cmd and all descendants of PowerShell also have `PSModulePath`.
+    This inspects the parent processes. Testing the `PSModulePath` variable would not work: other shells have it too.
     """
     import psutil
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 SECRET_FLAGS: Final = frozenset({"encrypt", "rpc-auth", "install", "use", "remove"})
-"""Flags of any command whose value is a key or a token."""
+"""The flags that take a secret, such as a key or token."""
 
 _shown: Final[list[str]] = []
 """Holds the process title once it is set, so that it is set only once."""

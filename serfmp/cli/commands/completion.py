@@ -1,8 +1,8 @@
 """`serfmp completion`: prints a script with which the shell completes commands, flags, values and names.
 
-The script is click's. At each completion it runs `serfmp` with the command line in the environment, and `main` runs
-this command. Flags and arguments declare their values with click's `shell_complete`. This module only finds the one
-that is being typed, because click would not know Serf's syntax, and would import all commands to list them.
+click generates the script, which calls back into this module with the command line in the environment. The module
+works out which flag or argument is being typed, and asks its `shell_complete` for candidates. click's own lookup does
+not know Serf's syntax, and would import every command.
 """
 
 from __future__ import annotations

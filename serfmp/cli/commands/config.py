@@ -1,4 +1,4 @@
-"""`serfmp config show`."""
+"""`serfmp config show`: prints the running agent's settings and where each came from."""
 
 from __future__ import annotations
 

@@ -46,7 +46,10 @@ def run(rpc: RpcOptions, engine: str, once: bool) -> int:
 
 
 def _socket_path(text: str) -> str:
-    """Return the socket's canonical path, which identifies the instances registered for this engine."""
+    """Return the canonical path of the Docker or Podman socket.
+
+    The path is stored in each registration, so that this command can recognize its own instances.
+    """
     name = text.removeprefix("unix://")
     if not name or "://" in name:
         raise UserError(

@@ -62,7 +62,8 @@ def run(rpc: RpcOptions, coalesce: bool, payload_file: str, words: tuple[str, ..
 def name_and_payload(words: tuple[str, ...], error: str, path: str = "") -> tuple[str, bytes]:
     """Return the name and payload of an event or a query. `path` is the value of `-payload-file`.
 
-    Raise `UsageError`, with `error` if there is no name, or `UserError` if the file cannot be used.
+    Raise `UsageError` for invalid arguments. `error` is the message for a missing name. Raise `UserError` if the
+    payload file cannot be read.
     """
     if not words:
         raise UsageError(error, words=["NAME"])

@@ -20,7 +20,7 @@ from serfmp.errors import suggestion
 from serfmp.text.escaping import visible
 
 AT_ONCE: Final = 16
-"""Number of members that `-failed` removes at the same time. Each request waits for its broadcast."""
+"""Number of members that `-failed` removes concurrently, since each removal blocks until it is gossiped."""
 
 
 @click.command(
@@ -88,5 +88,5 @@ def find_failed(client: Client, members: Iterable[Member]) -> list[str]:
 
 
 def find_unlisted(client: Client) -> list[str]:
-    """Return previous members that the agent does not list, but still looks for. They may be retired, or down."""
+    """Return the former members that the agent is still trying to contact, but omits from its member list."""
     return shlex.split(client.stats()["serf"].get("unlisted", ""))

@@ -1,4 +1,4 @@
-"""`serfmp info`."""
+"""`serfmp info`: prints the running agent's name, tags and statistics."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ from serfmp.text.escaping import visible
 from serfmp.text.plurals import first_few
 
 NAMES_SHOWN: Final = 8
-"""Maximum number of members that one message names."""
+"""Maximum number of member names to list in one message."""
 
 LOCKED_OUT: Final = {
     "absent": "these members are down; unless retired, they will need a copy of the new keyring file to rejoin",
@@ -165,9 +165,10 @@ def _choose_operation(given: Mapping[str, object]) -> str:
 
 
 def _rotate(client: Client, locked_out: dict[str, list[str]], *, force: bool) -> KeyResult:
-    """Replace all keys by a new one, and return the result of the last step. Raise at the first step that fails.
+    """Install a new key, make it primary, and remove the old keys. Return the last RPC's result.
 
-    Fill `locked_out` with the members that the rotation may lock out, under the keys of `LOCKED_OUT`.
+    Stop and raise on any failure. Members that may lose access are added to `locked_out`, under the keys of
+    `LOCKED_OUT`.
     """
     if not force and _lacks_keyring_file(client):
         raise UserError(
@@ -224,13 +225,13 @@ def _advise_retry(result: KeyResult) -> str:
 
 
 def _lacks_keyring_file(client: Client) -> bool:
-    """Return whether the agent is known to keep new keys only in memory. Serf does not show its settings."""
+    """Return whether the agent has no keyring file. Return False for Serf agents, which cannot be asked."""
     if is_serf(client.stats()):  # it closes the connection after a command that it does not know
         return False
     return not any(setting.key == "keyring_file" and setting.value for setting in client.config())
 
 
 def _warn(messages: list[tuple[str, str]]) -> None:
-    """Print nodes' warnings after a success, such as a truncated key list, which makes the counts too low."""
+    """Print the warnings that nodes returned, for example that a key list was truncated."""
     for node, text in messages:
         warn(f"{node}: {text}")

@@ -1,6 +1,7 @@
 """`serfmp members`.
 
-An invalid format is reported after the request, and the warning about `-role` before anything else, as in Serf.
+As in Serf, the deprecation warning for `-role` is printed first, and `-format` is validated only after the agent has
+replied.
 """
 
 from __future__ import annotations
@@ -112,7 +113,10 @@ def _read_versions(client: Client) -> dict[str, str]:
 
 
 def _watch(rpc: RpcOptions, name: str, status: str, tags: dict[str, str], form: str, detailed: bool) -> None:
-    """Print all members that match, then each change, until interrupted. Only the first connection must succeed."""
+    """Print all matching members, then each change, until interrupted.
+
+    Fail if the agent is unreachable at first, but reconnect automatically if the connection is lost later.
+    """
     from serfmp.client.watch import MemberWatch  # 10 ms, which a plain list does not need
 
     if form not in {"text", "json", "jsonl"}:

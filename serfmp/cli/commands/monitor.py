@@ -70,7 +70,7 @@ def describe_event(event: Event) -> str:
 
 
 def in_go(value: Plain, byte: str = "uint8") -> str:
-    """Return a value in Go's notation. `byte` is the type name for bytes; nested values always use uint8."""
+    """Format a value in Go syntax. `byte` selects `[]byte` or `[]uint8` for top-level bytes."""
     match value:
         case bool():
             return "true" if value else "false"

@@ -1,4 +1,4 @@
-"""`serfmp reachability`."""
+"""`serfmp reachability`: tests whether every live member acknowledges a query."""
 
 from __future__ import annotations
 

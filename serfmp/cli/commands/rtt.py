@@ -1,4 +1,4 @@
-"""`serfmp rtt`."""
+"""`serfmp rtt`: estimates the round-trip time between two nodes."""
 
 from __future__ import annotations
 

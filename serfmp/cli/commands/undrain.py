@@ -1,4 +1,4 @@
-"""`serfmp undrain`."""
+"""`serfmp undrain`: returns this node's drained services to rotation."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ class _AgentCommand(Command):
         return False
 
     def split(self, args: Sequence[str]) -> Line:
-        """Accept -check even after a stray word, so that checking a start script's command starts no agent."""
+        """Parse `args`, recognizing -check even after positional arguments. Ignoring it would start a real agent."""
         line = super().split(args)
         words = [word for word in line.words if word not in {"-check", "--check"}]
         return line if words == line.words else line._replace(flags=[*line.flags, "-check=true"], words=words)
@@ -152,7 +152,7 @@ run.params.sort(key=attrgetter("opts"))  # the order of the help
 
 
 def _may_pass(error: UserError, values: dict[str, Any]) -> bool:
-    """Return whether a setting's error may be transient, because a booting host may soon have what is missing."""
+    """Return whether a configuration error may be transient, such as a network interface missing during boot."""
     key = error.key if isinstance(error, SettingError) else ""
     if key in {"interface", "mdns.interface", "enable_syslog", "syslog_socket"}:
         return True
@@ -165,7 +165,7 @@ def _may_pass(error: UserError, values: dict[str, Any]) -> bool:
 
 
 def _refuse_files(error: UserError) -> int:
-    """Print a permanent configuration error. Return `EXIT_REFUSED` in the systemd unit, otherwise 1, as in Serf."""
+    """Print a permanent configuration error and return the exit code: 1, or `EXIT_REFUSED` under our systemd unit."""
     say(f"==> {visible_lines(str(error))}")
     if error.advice:
         complain(visible_lines(f"Hint: {error.advice}"))
@@ -187,7 +187,7 @@ def _listen_early(values: dict[str, Any]) -> EarlySockets:
 
 
 def read_settings(flags: dict[str, Any]) -> tuple[dict[str, Any], list[UserError]]:
-    """Return the values of the given flags by the keys of their settings, and the errors of the invalid ones."""
+    """Convert command-line flags to settings. Return ({setting key: value}, errors for invalid flags)."""
     found: dict[str, Any] = {}
     errors: list[UserError] = []
     for key, setting in SETTINGS.items():

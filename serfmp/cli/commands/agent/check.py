@@ -60,7 +60,7 @@ def check_configuration(
 def _print_configuration(source: ConfigSource, paths: Sequence[str], form: str, *, is_unit: bool) -> None:
     """Print the configuration that an agent would start with. Raise `UserError` if it is invalid.
 
-    Ports in use and missing programs of handlers are warnings: they may change before the agent starts.
+    A busy port or missing handler executable causes only a warning, since it may be fixed before the agent starts.
     """
     warn = complain if form == "json" else say
     findings: list[Finding] = []
@@ -88,7 +88,10 @@ def _print_configuration(source: ConfigSource, paths: Sequence[str], form: str, 
 
 
 def _diagnose(config: AgentConfig, *, is_unit: bool) -> list[Finding]:
-    """Check the host against this configuration. Raise `UserError` if the systemd unit cannot read its files."""
+    """Check whether this host can run an agent with `config`.
+
+    Raise `UserError` if the systemd unit's user cannot read the configuration, key or token files.
+    """
     for finding in diagnose_rights(config) if is_unit else ():
         if finding.status is Status.ERROR:
             raise UserError(f"Error: {finding.tried}: {finding.seen}; {finding.advice}")

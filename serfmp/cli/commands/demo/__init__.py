@@ -64,7 +64,7 @@ def _tell(text: str) -> None:
 
 
 def _wait_until_healthy(cluster: Cluster, endings: list[int]) -> bool:
-    """Wait until all web services pass their checks. Return False if a signal arrives first. Raise `TimeoutError`."""
+    """Wait until all web services are healthy. Return False on a signal; raise `TimeoutError` after `START_TIME`."""
     deadline = time.monotonic() + START_TIME
     client = None if endings else cluster.client()
     while client and not endings:

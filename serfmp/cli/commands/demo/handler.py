@@ -7,7 +7,7 @@ from pathlib import Path
 
 
 def main() -> None:
-    """Print or deploy a release, or act on an event that is meant for this host."""
+    """Handle one query or user event on a demo host, such as a request to deploy a release."""
     payload = sys.stdin.buffer.read().strip()
     if os.environ.get("SERF_QUERY_NAME") == "release":
         sys.stdout.buffer.write(Path("release").read_bytes())

@@ -110,7 +110,7 @@ class _WebServer(socketserver.ThreadingTCPServer):
         super().server_bind()
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Print no traceback if an agent crashes during its health check."""
+        """Suppress the traceback when a client disconnects mid-request, as a crashing agent does."""
 
 
 class _Response(BaseHTTPRequestHandler):

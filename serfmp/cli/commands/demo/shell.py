@@ -1,4 +1,7 @@
-"""Shell setup for running the demo's commands in a terminal that may have another directory and no virtualenv."""
+"""Generates shell commands that connect another terminal to the demo cluster.
+
+That terminal may have a different working directory and no active virtualenv.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from serfmp.text.quoting import shell_line
 
 
 def prepare_terminal(address: str) -> tuple[str, list[str]]:
-    """Return how to invoke serfmp, and the shell lines that select this program and the agent at `address`."""
+    """Return (command name, shell setup lines) to run serfmp against the agent at `address` in another terminal."""
     started = Path(os.environ.get("SERFMP_PROGRAM", sys.argv[0]))
     program = shell_line(*([str(started.absolute())] if started.stem == "serfmp" else [sys.executable, "-m", "serfmp"]))
     if is_called_by_powershell(sys.argv[1:]):

@@ -46,7 +46,7 @@ RPC_TIMEOUT_S: Final = 30.0
 
 RETRY_PAUSE_S: Final = 1.0
 RETRIES: Final = 3
-"""Number of times that the doctor checks again after an error. Concurrent joins cause transient errors."""
+"""Maximum reruns of the `serfmp doctor` checks after an error. Concurrent joins cause transient errors."""
 
 _OF_HOST: Final = ("node_name", "tags", "services", "advertise", "bind", "interface", "rpc_addr")
 _FLAG_KEYS: Final = (*_OF_HOST, *CLUSTER_WIDE, *LISTENERS, "allowed_networks")
@@ -159,7 +159,7 @@ def _config_flag(site: Site) -> str:
 
 
 def _start_unit(undo: ExitStack) -> bool:
-    """Enable and start the agent's systemd unit. Return whether either was needed. Raise `UserError`."""
+    """Enable and start the systemd unit. Return whether anything changed. Raise `UserError` if systemctl fails."""
     must_enable = unit.read_property("UnitFileState") != "enabled"
     must_start = not unit.is_running()
     if must_enable:
@@ -184,7 +184,7 @@ def _try_systemctl(verb: str) -> None:
 
 
 def _examine(site: Site, config: AgentConfig, timeout: float) -> tuple[Subject | None, list[Finding]]:
-    """Return the agent if it is running, and the doctor's findings. Retry while errors may be transient."""
+    """Run the `serfmp doctor` checks, retrying after errors. Return (running agent's details or None, findings)."""
     rpc = _find_rpc(config)
     if not site.is_unit and _query_own_agent(rpc, config) is None:
         return None, doctor.examine_files([str(site.directory)])
@@ -203,7 +203,7 @@ def _examine(site: Site, config: AgentConfig, timeout: float) -> tuple[Subject |
 
 
 def _await_join(rpc: RpcOptions, timeout: float) -> bool:
-    """Wait until the agent has joined, or has found that all seeds are itself. Return False only on a timeout."""
+    """Wait until the agent joins a cluster or finds that it is the only seed. Return False only on a timeout."""
     deadline = time.monotonic() + timeout
     with suppress(ClientError, UserError), connect(rpc) as client:  # the doctor reports an agent that does not answer
         while "joining" in client.stats().get("serf", {}):
@@ -224,7 +224,10 @@ def _find_rpc(config: AgentConfig) -> RpcOptions:
 
 
 def _query_own_agent(rpc: RpcOptions, config: AgentConfig) -> Subject | None:
-    """Return the running agent's details; None if no agent answers, or if its keyring file differs from `config`."""
+    """Return the settings and members of the agent that runs with `config`, or None if it does not answer.
+
+    The agent is recognized by its `keyring_file` path.
+    """
     with suppress(ClientError, UserError), connect(rpc) as client:
         subject = query_agent(client)
         if subject.settings and (subject.settings.get("keyring_file") or "") == config.keyring_file:

@@ -1,4 +1,4 @@
-"""The gossip keys of `serfmp init`: a new one, or those of `-key-file`. Errors never contain a key."""
+"""Reads and formats gossip encryption keys for `serfmp init`. Error messages never contain a key."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _FORMS: Final = 'Expected the keyring file of a member, ["KEY"], or the output o
 
 
 def read_key_file(path: str, warn: Callable[[str], None]) -> tuple[bytes, ...]:
-    """Return the keys of a file, or of standard input for `-`, the primary first. Raise `UserError`."""
+    """Read gossip keys from `path` (`-` for stdin), primary key first. Raise `UserError` if unreadable or invalid."""
     if _is_key(path):
         raise UserError("-key-file takes the path of a file, not the key: command arguments are visible to all users")
     name = "standard input" if path == "-" else path
@@ -38,7 +38,7 @@ def read_key_file(path: str, warn: Callable[[str], None]) -> tuple[bytes, ...]:
 
 
 def parse_keys(text: str) -> tuple[bytes, ...]:
-    """Return the distinct keys in a JSON list or a whitespace-separated string. Raise `UserError`."""
+    """Parse distinct keys from a JSON list or whitespace-separated text. Raise `UserError` if empty or invalid."""
     if text.lstrip().startswith("["):
         try:
             texts = json.loads(text)

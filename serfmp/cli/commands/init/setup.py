@@ -1,6 +1,7 @@
 """Validates the flags of `serfmp init` against the host's existing setup, and writes the missing files.
 
-The keyring is written first. So a run that is killed leaves at most a key, which the next run takes over.
+The keyring file is written before the configuration file. If the command is killed in between, running it again reuses
+that keyring.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Request:
 
 
 def set_up(request: Request, undo: ExitStack, note: Callable[[str], None]) -> list[str]:
-    """Write the files that are missing, and return their paths. Raise `UserError`."""
+    """Create the agent's missing files and return their paths. Raise `UserError` on bad settings or a write error."""
     site = request.site
     present = read_files([str(site.directory)])
     if present.errors:
@@ -70,7 +71,7 @@ def set_up(request: Request, undo: ExitStack, note: Callable[[str], None]) -> li
 
 
 def read_configuration(site: Site, values: Mapping[str, Any] | None = None) -> AgentConfig:
-    """Load the agent's configuration from `site.directory`, plus the settings in `values`. Raise `UserError`."""
+    """Load the configuration from `site.directory` and `values`. Raise `UserError` if it is invalid."""
     warnings: list[str] = []  # discarded: the doctor reports the relevant ones
     variables = enter_unit(warnings.append) if site.is_unit else {}
     source = ConfigSource([str(site.directory)], values or {}, variables=variables)
@@ -157,7 +158,7 @@ def _set_up_anew(request: Request, undo: ExitStack, note: Callable[[str], None])
 
 
 def _check_start(site: Site, config: AgentConfig) -> None:
-    """Raise `UserError` if the agent could not start, or a seed address is invalid."""
+    """Raise `UserError` if the agent would fail to start, or a seed is invalid."""
     for seed in config.retry_join:
         try:
             parse_join_address(seed, config.bind_port)

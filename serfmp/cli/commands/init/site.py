@@ -1,7 +1,8 @@
 """Where `serfmp init` puts its files, and how it writes them.
 
-The keyring is in the state directory, not beside the configuration: `serfmp keys` makes the agent change it, the unit
-may not write to /etc, and an agent reads every `.json` file of its configuration directory as settings.
+The keyring is stored in the state directory for two reasons. First, the agent rewrites the keyring when keys change,
+and its systemd unit cannot write to /etc. Second, the agent would read any `.json` file in the configuration directory
+as settings.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Site:
     is_unit: bool = False
     uid: int = -1
     gid: int = -1
-    """User and group of the agent; -1 for those of this process."""
+    """The agent's group ID. As with `uid`, -1 leaves file ownership unchanged."""
 
     @property
     def configuration(self) -> Path:
@@ -43,7 +44,7 @@ class Site:
 
 
 def choose_site(directory: str) -> Site:
-    """Return the agent's directories: under `directory`, or the systemd unit's if that is empty. Raise `UserError`."""
+    """Choose the agent's directories, by default the systemd unit's. Raise `UserError` if they cannot be used."""
     if directory:
         if fault := files.find_name_fault(directory):
             raise UserError(f"Invalid -dir: {fault}")
@@ -83,7 +84,7 @@ def changing(site: Site) -> Iterator[ExitStack]:
 
 
 def write_keyring(site: Site, text: str, undo: ExitStack) -> None:
-    """Create the keyring file, which only the agent's user can read. Raise `UserError`."""
+    """Create the keyring file, readable only by the agent's user. Raise `UserError` if writing fails."""
     with _writing(site.keyring):
         # systemd gives the directory to the unit's user at each start.
         _make_directory(site.state, 0o700, undo)
@@ -91,7 +92,7 @@ def write_keyring(site: Site, text: str, undo: ExitStack) -> None:
 
 
 def write_configuration(site: Site, text: str, undo: ExitStack) -> None:
-    """Create the configuration file, which the systemd unit's user can read but not change. Raise `UserError`."""
+    """Create the configuration file, read-only for the systemd unit's user. Raise `UserError` if writing fails."""
     with _writing(site.configuration):
         _create(site.configuration, text, undo, mode=0o640 if site.is_unit else 0o600, uid=-1, gid=site.gid)
 

@@ -66,7 +66,10 @@ class _QueryCommand(Command):
         return variant
 
     def find_mistakes(self, args: Sequence[str]) -> Iterator[str]:
-        """Raise `FlagError` if `-node` or `-tag` would be taken as the payload, and so would not filter the query."""
+        """Yield warnings about likely mistakes.
+
+        Raise `FlagError` for `query NAME -node=x` (or `-tag`), which would send the flag to every node as the payload.
+        """
         words = self.split(before_dashes(args)).words
         if len(words) == self.max_words and is_flag(words[1]) and (name := split_flag(words[1])[0]) in {"node", "tag"}:
             raise FlagError(

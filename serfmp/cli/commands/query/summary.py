@@ -93,7 +93,7 @@ class _Progress:
 
 
 def _print_groups(result: Sequence[QueryOutcome]) -> None:
-    """Print nodes grouped by outcome, problems and rare outcomes last.
+    """Print the nodes grouped by outcome. Failures and rare outcomes come last.
 
     Output is indented so it cannot forge a heading.
     """

@@ -303,7 +303,7 @@ def _given_flags() -> list[str]:
 
 
 def _find_mode(words: tuple[str, ...], form: str, *, shows_list: bool, kills_without_replace: bool) -> str:
-    """Return the mode flag that was given, such as `resume`, or "" for a new rollout. Raise `UsageError`."""
+    """Return the mode flag given, such as `resume`, or "" for a new rollout. Raise `UsageError` if arguments clash."""
     given = [name for name in _given_flags() if name != "format" and (name != "list" or shows_list)]
     mode = next((name for name in given if name in _MODES), "")
     if "output" in given and form != "text":
@@ -326,8 +326,8 @@ def _find_mode(words: tuple[str, ...], form: str, *, shows_list: bool, kills_wit
 def _question_mode_as_word(rollouts: Rollouts, words: tuple[str, ...], options: RolloutOptions) -> None:
     """Detect a mode flag, such as `-abort`, that was typed as a positional argument.
 
-    Prompt or warn for `rollout deploy status`. Raise `UsageError` for `rollout abort deploy` if no rollout named
-    `abort` can start.
+    Warn that `rollout deploy status` would send "status" as the payload, and ask an interactive user to confirm. Raise
+    `UsageError` for `rollout abort deploy` unless `abort` really is the name of a runnable rollout.
     """
     if click.get_current_context().meta["has_dashes"]:
         return
@@ -351,7 +351,7 @@ def _question_mode_as_word(rollouts: Rollouts, words: tuple[str, ...], options: 
 
 
 def _find_flag(word: str, flags: Iterable[str]) -> str:
-    """Return the flag in `flags` of which `word` is the name or a synonym, or "" if there is none."""
+    """Return the entry of `flags` that matches `word`, directly or through a synonym. Return "" if none matches."""
     return next((flag for flag in flags if word in {flag, *OTHER_WORDS.get(flag, ())}), "")
 
 
@@ -365,7 +365,7 @@ def _read_options(tags: tuple[str, ...], **others: Any) -> RolloutOptions:
 
 
 def _show(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, form: str, rollout: str) -> int:
-    """Print a rollout and the desired release of the same name, or only the release if no host knows the rollout."""
+    """Print a rollout and the release saved under its name with `-keep`. Either may be missing."""
     try:
         report = rollouts.show(rollout)
     except UserError:
@@ -440,7 +440,10 @@ def _print_last_words(report: RolloutReport, kept: KeptRelease | None, wishes: _
 
 
 def _warn_about_new_hosts(view: ProgressView, report: RolloutReport, previous: KeptRelease) -> None:
-    """Repeat the plan's warnings about the desired release as the last line, where an "ok" cannot hide them."""
+    """After a successful rollout, repeat any warnings about which release new hosts will install.
+
+    They are printed last, so that the success message does not bury them.
+    """
     if report.outcome is RolloutOutcome.OK and not report.problems:
         try_flush()
         for warning in kept_releases.find_warnings(report.plan, previous):

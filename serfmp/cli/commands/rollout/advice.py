@@ -23,7 +23,10 @@ _SEE_OUTPUT: Final = "See the output"
 
 
 def advise(report: RolloutReport, *, is_resume: bool, skip: Sequence[str], force: bool) -> Advice:
-    """Suggest commands to inspect, continue or abort a rollout. With `is_resume`, they repeat `skip` and `force`."""
+    """Suggest commands to inspect, continue or abort a rollout.
+
+    If the user ran `-resume` (`is_resume`), the suggestion to continue keeps their `-skip` and `-force` flags.
+    """
     plan = report.plan
     if not plan.participants:
         return []
@@ -54,9 +57,10 @@ def advise(report: RolloutReport, *, is_resume: bool, skip: Sequence[str], force
 
 
 def advise_rollback(rollouts: Rollouts, report: RolloutReport, kept: KeptRelease | None) -> Advice:
-    """Suggest commands to roll back an unfinished deploy, or to finish a rollback. They precede all other advice.
+    """Suggest commands to roll back an unfinished deploy, or to finish a rollback.
 
-    `kept` is the desired release, which is used only if the agent cannot be queried.
+    Callers should print these first. If the agent cannot be queried, they are based on `kept`, the release last
+    deployed with `-keep`.
     """
     try:
         found = rollouts.advice(report)
@@ -70,7 +74,7 @@ def advise_rollback(rollouts: Rollouts, report: RolloutReport, kept: KeptRelease
 
 
 def advise_without_agent(report: RolloutReport, kept: KeptRelease | None) -> Advice:
-    """Suggest rollback commands using only the report and the desired release, without querying an agent."""
+    """Suggest rollback commands without querying an agent. `kept` is the release last deployed with `-keep`."""
     if not needs_remedy(report, kept) or report.outcome is RolloutOutcome.REFUSED:
         return []
     if report.plan.rollback:  # only the hosts know whether its version works
@@ -79,7 +83,7 @@ def advise_without_agent(report: RolloutReport, kept: KeptRelease | None) -> Adv
 
 
 def advise_catch_up(kept: KeptReport) -> Advice:
-    """Suggest a command that updates the hosts waiting behind a host that failed to install the desired release."""
+    """Suggest a command to update hosts that are waiting because the release failed on another host."""
     states = {node: standing.state for node, standing in kept.hosts.items()}
     waiting = [node for node, state in states.items() if state is HostState.WAITING]
     if not (waiting and HostState.FAILED in states.values()):

@@ -1,8 +1,8 @@
 """The output of `serfmp rollout`.
 
-While a rollout runs, a terminal gets a table that is redrawn in place, and a file or a pipe a line for each change.
-Formats other than text print only the result to stdout; the ID goes to stderr immediately, so that a killed command can
-be resumed. Problems and warnings go to stderr. Output errors never stop a rollout.
+While a rollout runs, terminals show a live table. Redirected output gets one line per change. Formats other than text
+print only the result to stdout; the ID goes to stderr immediately, so that a killed command can be resumed. Problems
+and warnings go to stderr. Output errors never stop a rollout.
 """
 
 from __future__ import annotations
@@ -240,7 +240,10 @@ def print_report(
 
 
 def print_kept(form: str, kept: KeptReport, advice: Sequence[tuple[str, str]]) -> None:
-    """Print a desired release whose rollout no host remembers, the hosts that lack it, and each host's release."""
+    """Print the desired release (set with `-keep`), and which release each host actually runs.
+
+    Used when no host still has a record of the original rollout.
+    """
     if form == "text":
         _print_lacking(kept)
         _print_releases(kept.last_runs, kept.hosts)
@@ -427,7 +430,10 @@ def _heading(plan: RolloutPlan, *, has_id: bool = True) -> str:
 def _node_rows(
     nodes: Mapping[str, NodeStatus], running: Mapping[str, float] | None = None, payload: str = ""
 ) -> list[list[Plain]]:
-    """Return the node table's rows. `running` has busy nodes' elapsed seconds. A `payload` adds two columns."""
+    """Return the rows of the node table. `running` maps busy nodes to their elapsed seconds.
+
+    Passing `payload` adds the "payload" and "started" columns.
+    """
     rows: list[list[Plain]] = [["node", "state", *(["payload", "started"] if payload else []), "took", "detail"]]
     for name, status in nodes.items():
         seconds = (running or {}).get(name, status.seconds if status.started else None)

@@ -1,7 +1,7 @@
-"""`serfmp services`.
+"""`serfmp services`: lists the cluster's service instances and their health.
 
-Instances come from the members' tags and service records, which every agent has. Only an instance's own node has its
-check results and drain reason. A second request fetches them for remote instances that are not passing.
+The local agent knows all instances from the members' tags and service records. But only an instance's own node has its
+check results and drain reason, so the command fetches those for remote instances that are not passing.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ OUTPUT_LINES: Final = 5
 """Number of lines at the end of a check's output that the text format shows."""
 
 NAMED_NODES: Final = 256
-"""Maximum number of nodes to ask why their instances are down. The agent has a lower limit, and ignores the rest."""
+"""Maximum number of node names to send when asking why instances are down.
+
+The agent applies its own, smaller cap, and ignores the extra names.
+"""
 
 _CANNOT_ASK: Final = "this agent's version cannot fetch check results from other nodes"
 
@@ -149,7 +152,7 @@ def _add_doubt(report: ServiceReport, doubt: str) -> ServiceReport:
 def _read_causes(
     rpc: RpcOptions, name: str, report: ServiceReport, instances: Iterable[Instance], *, can_ask: bool
 ) -> dict[str, Causes]:
-    """Return the health check results and drains of the agent's node and each node with an instance that is down."""
+    """Fetch the check results and drain reasons that explain why instances are down, by node."""
     nodes = nodes_to_ask(instances)
     if not can_ask:
         return {node: Causes(node, error=_CANNOT_ASK) for node in nodes}

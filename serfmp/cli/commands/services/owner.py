@@ -1,4 +1,4 @@
-"""`serfmp services owner`: `ServiceWatch.owner` for shell scripts and timers, which act upon the exit code."""
+"""`serfmp services owner`: tells a script whether this node should run a singleton job."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from serfmp.model.doubt import Freshness
 from serfmp.text.escaping import visible
 
 EXIT_OTHER: Final = 3
-"""Exit code if another instance owns the key. Errors exit with 1, and `serfmp value` uses 2 for a stale view."""
+"""Exit code if another instance owns the key. Errors exit with 1, and `serfmp value` uses 2 for stale data."""
 
 
 @click.command("owner", cls=Operation, acts=True)

@@ -1,4 +1,4 @@
-"""Reads the file of `serfmp services register` and `deregister`."""
+"""Reads the service definition file passed to `serfmp services register` or `deregister`."""
 
 from __future__ import annotations
 

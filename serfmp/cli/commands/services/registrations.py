@@ -1,7 +1,7 @@
 """The operations of `serfmp services` that register instances with the agent, and change them.
 
 A service may have the same name as an operation. So the first argument selects an operation only if there is a second
-argument, or a flag that the listing does not accept.
+argument, or a flag that plain `serfmp services` does not accept.
 """
 
 from __future__ import annotations
@@ -169,10 +169,10 @@ def _registered(rpc: RpcOptions, form: str) -> None:
 
 
 class _Services(Group):
-    """The `services` command, which dispatches to the instance listing, `-registered` or an operation."""
+    """The `serfmp services` command group, which lists instances by default."""
 
     def choose(self, line: Line) -> tuple[click.Command | None, list[str]]:
-        """Return the subcommand for a parsed command line, and its arguments. Raise `UsageError`."""
+        """Return the subcommand that `line` selects, and its arguments. Raise `UsageError` for unexpected arguments."""
         listing = self.commands["services"]
         values = {name: value for name, _equals, value in map(split_flag, line.flags)}
         if boolean(values.get("registered", False)):
@@ -238,7 +238,7 @@ def _read_file(path: str) -> list[dict[str, Any]]:
 
 
 def _refuse_unless_absent(client: Client, id: str, rows: tuple[RegisteredService, ...]) -> None:
-    """Raise `UserError` if an unregistered `id` is really a service name, or an instance from the configuration."""
+    """Raise `UserError` if `id` is a service name rather than an instance ID, or is defined in the configuration."""
     if meant := [row.id for row in rows if row.name.lower() == id.lower()]:
         raise UserError(f"{id} is a service name; deregister takes instance IDs: {', '.join(meant)}")
     client.await_announcement()  # an instance that was just deregistered is still in the list

@@ -11,7 +11,7 @@ from serfmp.text.observations import sentence
 from serfmp.text.plurals import first_few
 
 NAMES_SHOWN: Final = 3
-"""Maximum number of members that an event names."""
+"""Maximum number of member names to show per event."""
 
 _MEMBER_VERBS: Final = {
     "join": "joined",
@@ -36,7 +36,7 @@ def is_notable(item: ShownEvent) -> bool:
 
 
 def is_about(item: ShownEvent, node: str) -> bool:
-    """Return whether an event concerns a member."""
+    """Return whether the event concerns the member named `node`."""
     family = item["topic"].partition(".")[0]
     if family == "member":
         return node in _member_names(item)
@@ -44,7 +44,7 @@ def is_about(item: ShownEvent, node: str) -> bool:
 
 
 def summary(item: ShownEvent) -> str:
-    """Return an event in words, beginning with its subject."""
+    """Describe an event in a phrase, such as `web1 joined`."""
     body = item["body"]
     family, _, rest = item["topic"].partition(".")
     match family:

@@ -25,7 +25,7 @@ RECENT: Final = 200
 """Number of events kept."""
 
 PROBES: Final = 500
-"""Number of probes kept for the round-trip times."""
+"""Number of recent probe results from which the round-trip time statistics are computed."""
 
 _SORT_KEYS: Final = {"n": "name", "s": "status", "r": "rtt", "a": "age"}
 _STATUS_ORDER: Final = {"failed": 0, "leaving": 1, "alive": 2, "left": 3}
@@ -60,7 +60,7 @@ class TopState:
         self.help = False
         """Whether the keyboard shortcuts are shown instead of the view."""
         self.is_behind = False
-        """Whether messages of the agent were still queued at the last redraw."""
+        """Whether the last redraw left messages from the agent unprocessed."""
         self.selected = ""
         """Name of the selected member."""
         self.has_details = False
@@ -90,7 +90,10 @@ class TopState:
         return convert(self.monitor.processes, list[ShownProcess])
 
     def services(self) -> list[ShownService]:
-        """Return the services of all members, by name."""
+        """Return a row for each service in the cluster, sorted by name.
+
+        A row counts the service's instances in each state, and shows the results of this agent's own checks.
+        """
         counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
         for row in self.members():
             tagged = states_by_service(read_instances(row.name, row.address, row.status, row.tags))
@@ -186,7 +189,7 @@ class TopState:
         return figures
 
     def health_score(self) -> int:
-        """Return the agent's health score. The metric exists only after its first change."""
+        """Return the agent's Lifeguard health score. The gauge exists only once the score has changed."""
         score = self.monitor.gauges.get("memberlist.health.score")
         return int(score if score is not None else self.monitor.table.get("stats", {}).get("health_score", 0))
 

@@ -278,7 +278,7 @@ def _read_value(word: str) -> bytes:
 
 
 def _read_wait(timeout: float | None, wait: bool, wait_applied: bool, *, needs_answers: bool = False) -> Wait:
-    """Return how long to wait for the other members, and for what. `needs_answers`: wait even without a flag."""
+    """Convert -timeout, -wait and -wait-applied to a `Wait`. If `needs_answers` is true, always wait for replies."""
     waits = wait or wait_applied or needs_answers
     if timeout is not None and not (waits and timeout > 0):
         raise UsageError("-timeout needs -wait, -wait-applied or status, and must be greater than 0s.")

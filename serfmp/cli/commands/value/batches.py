@@ -1,11 +1,12 @@
 """Changes many keys of the key-value store, for `serfmp value import` and `serfmp value delete -prefix`.
 
-All changes are planned and checked before the first write. They get new versions and so override the current values,
-unlike a backup restored to `state_dir`. Unchanged values are skipped, so a retry resumes after an error without
-rerunning handlers.
+All changes are planned and checked before the first write. Each value is written with a new version number, so it wins
+over the cluster's current value. Copying a backup into `state_dir` cannot replace an import, because its old version
+numbers would lose. Unchanged values are skipped, so a retry resumes after an error without rerunning handlers.
 
-Changing a desired release is a deploy. So an existing one is replaced or deleted only if the prefix starts with
-`serfmp/release/`. A missing one is added, because that is how a lost cluster is restored.
+Keys under `serfmp/release/` say which release hosts should run, so changing them triggers a deploy. They are
+overwritten or deleted only if the user's prefix starts with `serfmp/release/`. Missing release keys are added, so that
+an import can rebuild a cluster from a backup.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from serfmp.text.plurals import counted
 from serfmp.values.limits import KEYS_LIMIT, MAP_LIMIT
 
 LEAST_WAIT: Final = 1.0
-"""Minimum seconds that members get to confirm each key, even after the deadline. A shorter `-timeout` lowers it."""
+"""Minimum seconds to wait for each key to replicate, even past the overall deadline. Capped at `-timeout`."""
 
 COLUMNS: Final = ("key", "change", "size")
 
@@ -85,7 +86,10 @@ def replace_values(
     prunes: bool,
     is_dry: bool,
 ) -> int:
-    """Write the `wanted` values. `prunes`: delete the other keys that begin with all `prefixes`."""
+    """Write the `wanted` values, and return the exit code.
+
+    If `prunes` is true, also delete other keys in the intersection of `prefixes` (the user's and the file's).
+    """
     with reading(rpc) as client:
         if not is_dry:
             require_recent_agent(client, operation)
@@ -113,7 +117,10 @@ def replace_values(
 
 
 def find_protected(present: Mapping[str, bytes], prefixes: tuple[str, ...]) -> list[str]:
-    """Return the keys of the desired releases that an operation with these prefixes must not change."""
+    """Return the `serfmp/release/` keys that an import or bulk delete must skip, to avoid an accidental deploy.
+
+    Return [] if one of `prefixes` explicitly selects releases.
+    """
     is_asked = any(f"{prefix}/".startswith(RELEASES_PREFIX) for prefix in prefixes)
     return [] if is_asked else [key for key in present if key.startswith(RELEASES_PREFIX)]
 
@@ -131,7 +138,10 @@ def _warn_about_releases(changes: list[Change], spared: list[str], *, is_dry: bo
 
 
 def plan(present: Mapping[str, bytes], wanted: Mapping[str, bytes | None]) -> list[Change]:
-    """Return the changes, starting with those that free space. Raise `UserError` if they would exceed the limits."""
+    """Return the changes from `present` to `wanted`, deletions first. Raise `UserError` if the store would overflow.
+
+    Writes that shrink a value come before those that need more space.
+    """
     changes = [Change(key, present.get(key), value) for key, value in wanted.items() if present.get(key) != value]
     after = [value for value in {**present, **wanted}.values() if value is not None]
     if len(after) > KEYS_LIMIT and any(change.old is None for change in changes):
@@ -149,14 +159,14 @@ def read_present(client: Client) -> dict[str, ValueEntry]:
 
 
 def read_deleted(client: Client, prefixes: tuple[str, ...]) -> dict[str, int]:
-    """Return the version of each deleted key that begins with all `prefixes`, including deletes by earlier attempts."""
+    """Return the version of each deleted key in the intersection of `prefixes`, including earlier deletions."""
     with explained("The changes were made, but listing the deleted keys failed"):
         entries = client.list_values(max(prefixes, key=len), deleted=True)
     return {one.key: one.version for one in entries if one.value is None and all(map(one.key.startswith, prefixes))}
 
 
 def carry_out(client: Client, changes: list[Change], form: str, *, is_dry: bool) -> dict[str, int]:
-    """Make the changes and return their versions, or with `is_dry` only show them."""
+    """Apply and print the changes, and return each key's new version. If `is_dry` is true, only print them."""
     versions = {}
     for number, change in enumerate(changes):
         if not is_dry:

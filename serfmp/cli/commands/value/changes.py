@@ -22,7 +22,7 @@ from serfmp.values.limits import CLOCK_TOLERANCE, describe_lead
 
 
 class Wait(NamedTuple):
-    """What `-wait` or `-wait-applied` asks for."""
+    """How long to wait for members to store or apply a write."""
 
     seconds: float = 0.0
     """Maximum time to wait; 0 means no wait."""
@@ -33,7 +33,7 @@ class Wait(NamedTuple):
 def reading(rpc: RpcOptions) -> Iterator[Client]:
     """Yield a client for reading values.
 
-    On a terminal, note if the agent started too recently to confirm missing keys.
+    On a terminal, warn if the agent has just started and may not have every key yet.
     """
     with connected(rpc) as client:
         with explained("Error querying agent"):
@@ -68,7 +68,7 @@ def require_recent_agent(client: Client, feature: str) -> None:
 
 
 def find_present(client: Client, key: str) -> ValueEntry | None:
-    """Return a key's entry, or None if the agent confirms that the key does not exist. Raise `UserError`."""
+    """Return a key's entry, or None if the key does not exist. Raise `UserError` if the agent cannot tell."""
     require_recent_agent(client, "-if-missing")
     with explained(f"Error setting {key}"):
         return client.get_value(key)
@@ -77,7 +77,8 @@ def find_present(client: Client, key: str) -> ValueEntry | None:
 def keep(client: Client, entry: ValueEntry, wait: Wait, form: str) -> int:
     """Report an existing value that `-if-missing` did not overwrite.
 
-    A requested wait still verifies it, so that a retry after a failed wait is meaningful.
+    `-wait` still waits for the existing value to replicate. Otherwise, rerunning a command whose wait had timed out
+    would falsely report success.
     """
     found = ValueStatus(entry.version, ())
     if wait.seconds:
@@ -118,7 +119,7 @@ def _reconstruct(client: Client, done: ValueWrite) -> Iterator[MemberValue]:
 
 
 def status(client: Client, key: str, wait: Wait, form: str) -> int:
-    """Print where the agent's version of a key is stored and applied."""
+    """Print which members have stored and applied the value that the local agent holds for `key`."""
     with explained(f"Error getting the status of {key}"):
         found = client.value_status(key, wait_s=wait.seconds, until=wait.goal.value)
         entry = None if found.doubt else client.get_value(key)

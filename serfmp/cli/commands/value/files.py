@@ -1,10 +1,11 @@
 """Reads the files of `serfmp value import`.
 
-All are JSON:
+Three JSON formats are accepted:
 
-* Ours: `{"prefix": …, "values": [ROW, …]}`, or only the rows. A row has `key`, and the text `value` or else `base64`.
-* That of `consul kv export`: a list of rows with `key`, `flags`, and `value` in base64.
-* A hand-written object that maps keys to strings. It is never exported.
+* `serfmp value export`: `{"prefix": …, "values": [ROW, …]}`, or only the rows. A row has `key` and either `value` or
+  `base64`.
+* `consul kv export`: a list of rows with `key`, `flags`, and `value` in base64.
+* A hand-written object that maps keys to strings.
 
 Errors name the file and the key, but never quote a value.
 """
@@ -36,9 +37,9 @@ class ValueFile(NamedTuple):
 def read_value_file(
     path: str, warn: Callable[[str], None], *, is_consul: bool | None, selection: str = ""
 ) -> ValueFile:
-    """Read a file, or standard input for `-`. If `is_consul` is None, detect the format. Raise `UserError`.
+    """Read a key-value export from `path` (`-` for stdin). Raise `UserError` if it is unreadable or invalid.
 
-    Keys that do not begin with `selection` are skipped unchecked.
+    If `is_consul` is None, detect the format. Keys that do not begin with `selection` are skipped unchecked.
     """
     try:
         data = read_stream(sys.stdin.buffer, path) if path == "-" else read_bytes(path)

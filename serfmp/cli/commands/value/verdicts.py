@@ -19,7 +19,7 @@ COLUMNS: Final = ("node", "stored", "state", "detail")
 
 
 def summary(status: ValueStatus, goal: Goal) -> str:
-    """Return how many members have a write, such as `on 2 of 3 members, applied on 1`."""
+    """Describe how far a key's new value has replicated, such as `on 2 of 3 members, applied on 1`."""
     total = len(status.members)
     text = f"on {total - len(status.lacking)} of {counted(total, 'member')}"
     if goal is Goal.STORED:
@@ -83,7 +83,7 @@ def _cells(member: MemberValue) -> list[Plain]:
 
 
 def print_status(key: str, status: ValueStatus, origin: dict[str, str], form: str) -> None:
-    """Print the result of `serfmp value status`. `origin` says who wrote the version; unknown fields are empty."""
+    """Print the result of `serfmp value status`. `origin` names the node and user that wrote the value."""
     if form == "text":
         source = "".join(f", {name} {visible(text)}" for name, text in origin.items() if text)
         say(f"{key} (version {status.version}{source}) is {summary(status, Goal.APPLIED)}")
