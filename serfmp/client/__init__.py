@@ -3,25 +3,26 @@
 Start with `help(Client)`, or `help(AsyncClient)` for asyncio. `Rollouts` runs rolling deploys, and `BusMonitor` reads
 the monitor bus. Their exceptions inherit from `ClientError`. The rest of this text is for maintainers.
 
-A name is imported when it is first used, because asyncio, ssl, ZeroMQ and msgspec each take about as long to import as
-a short command runs. So annotations in this package write such names as `serfmp.client.Name`: with an import only for
-type checkers, `typing.get_type_hints` would fail.
+Names are imported lazily, because importing asyncio, ssl, ZeroMQ or msgspec would double a short command's run time.
+Annotations in this package spell such names as `serfmp.client.Name`, so that `typing.get_type_hints` can resolve them.
 
-* Requests: `calls` defines each once, with its `arguments`; `record_calls` has internal ones. `protocol` encodes them.
-* Results: `serf_results`, `agent_results`, `service_results`, `value_results`, `members` and `member_rows`, made by
-  `conversion`; and `errors`. `query_outcomes` judges the answers to a query.
+* Requests: `calls` defines the public ones, and `record_calls` the internal ones. `arguments` and `protocol` encode
+  them.
+* Results: the `*_results` modules, `members` and `member_rows` define the result types, and `conversion` builds them.
+  `errors` defines the exceptions. `query_outcomes` decides whether a query succeeded on each node.
 * Connecting: `environment` finds the agent, `dial` connects, and `tls` secures the connection. `base_client` decides
   when a call reconnects, and `link` reconnects in the background.
-* `Client` is `blocking_client` on `base_client`, with a `connection` pool, and one `shared_connection` for the
-  streams in `blocking_records`. `threads`, `forks` and `waiting` make it safe in servers.
-* `AsyncClient` is `asyncio_client` on `base_client`, with `asyncio_services`.
-* Objects that stay current: `held_registration`, `service_watch`, `value_watch` and `value_mirror`, on `base_watch`,
-  `value_link` and `link`. `watch` follows the members.
-* Rolling deploys: `rollouts` drives them, and `kept_releases` stores desired releases.
-* The monitor bus: `bus_monitor` and `asyncio_bus`.
+* `Client` is defined in `blocking_client`. Its calls use pooled connections (`connection`), while its streams
+  (`blocking_records`) share one (`shared_connection`). `threads`, `forks` and `waiting` make it safe to use with
+  threads, forks and signal handlers.
+* `AsyncClient` is defined in `asyncio_client`, and its registrations and watches in `asyncio_services`.
+* Background updates: `held_registration`, `service_watch`, `value_watch` and `value_mirror` define objects that update
+  themselves. Their base classes are in `base_watch`, `value_link` and `link`. `watch` tracks the member list.
+* Rolling deploys: `rollouts` runs them, and `kept_releases` stores the releases that hosts should run.
+* `bus_monitor` and `asyncio_bus` read the monitor bus.
 * `advice` adds the connection flags to the commands that the CLI suggests.
-* Old names for released programs and pickles: `records`, `registry_calls`, `registry_records`, `service_records` and
-  `value_records`.
+* `records`, `registry_calls`, `registry_records`, `service_records` and `value_records` are aliases that keep old
+  imports and pickles working.
 """
 
 import importlib

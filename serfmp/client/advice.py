@@ -1,7 +1,7 @@
 """Builds the commands that the CLI and `doctor` suggest, with the flags needed to reach the same agent.
 
-Advice states only known facts. It suggests a command only if running it five minutes later is still harmless, or else
-says when it is safe. A command for another host gets no flags, and the advice says where to run it.
+When writing advice, state only known facts. The operator may run a suggested command five minutes later. If that could
+do harm, say when the command is safe. For a command that must run on another host, name the host and omit the flags.
 """
 
 import re
@@ -15,7 +15,7 @@ _flags: Final[list[str]] = []
 """The connection flags of the command that this process runs."""
 
 _FOR_CLUSTER: Final = r"serfmp (rollout(?= )|force-leave -failed)"
-"""Matches commands suggested by agents and the rollout driver, which do not know the connection flags."""
+"""Matches suggested commands in agent and rollout messages, so that connection flags can be added."""
 
 
 @contextmanager
@@ -36,6 +36,6 @@ def suggest(command: str, *arguments: str) -> str:
 def with_address(text: str, count: int = 0) -> str:
     """Add the connection flags to each `serfmp rollout` and `serfmp force-leave -failed` command in `text`.
 
-    With `count=1`, only the first is changed, so that a payload that resembles a command stays intact.
+    Pass `count=1` if `text` is a single command, whose arguments might themselves look like commands.
     """
     return re.sub(_FOR_CLUSTER, lambda found: suggest(found[1]), text, count=count)

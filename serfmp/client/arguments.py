@@ -29,14 +29,14 @@ _PARAMETERS: Final = {
     "Type": "filters",
     "Wait": "wait_s",
 }
-"""Parameter names in `serfmp.client.calls` by RPC field, where the name is not the field in lower case."""
+"""Maps RPC field names to Python parameter names, for error messages. Unlisted fields are simply lowercased."""
 
 _REQUEST_SIZE: Final = 1024 * 1024 - 1024
-"""Bytes of a body that fit into the largest request that an agent reads, with room for the header."""
+"""Maximum bytes of a request body: the agent's limit, minus room for the header."""
 
 
 def encode_body(command: str, kind: type, body: Mapping[str, object]) -> bytes:
-    """Return the bytes of a body. Raise `ArgumentError` unless the agent's decoder accepts each value."""
+    """Encode an RPC request body. Raise `ArgumentError` if it is invalid or too large."""
     for key, value in body.items():
         try:
             read(kind, {key: msgpack.unpackb(_pack(value), unicode_errors="surrogateescape")})

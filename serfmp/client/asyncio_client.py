@@ -220,7 +220,7 @@ class AsyncClient(BaseClient, Conversation):
         return await self._call(request)
 
     async def _restore_connection(self) -> None:
-        """Wait for a new connection if the last one has ended. A failure is left in `lost`."""
+        """Reconnect if the connection was lost. If that fails, store the error in `self.lost` instead of raising it."""
         if self._connecting is None or self._connecting.done():
             if not (self.lost and (self.connections or self._is_lazy) and self.may_reconnect):
                 return
@@ -323,7 +323,7 @@ class AsyncClient(BaseClient, Conversation):
         return super()._end_connection(error)
 
     async def _open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Connect to the agent. Raise `ConnectError`."""
+        """Connect to the agent. Raise `ConnectError` on failure."""
         if not self._uses_tls:
             return await asyncio.open_connection(sock=await self._dial())
         self._explain_end = explain_end

@@ -45,7 +45,7 @@ class _Started:
     """A mixin that starts the object's background connection on the first `await` or `async with`."""
 
     _link: Any
-    """The background connection. The other base class declares which subclass of `Link` it is."""
+    """The background connection. Classes that use this mixin determine its exact `Link` type."""
     _is_started = False
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -67,7 +67,7 @@ class _Started:
 
 
 class AsyncRegistration(BaseRegistration, _Started):
-    """A `Registration` for `async with` or `await`."""
+    """The asyncio `Registration`. Await it or use `async with` to register the instance."""
 
     async def heartbeat(self, state: str = "passing", output: str = "", *, check: str = "") -> bool:
         """Update a TTL check. Return False if the agent is unreachable. See `Registration.heartbeat`."""
@@ -88,7 +88,7 @@ class _AsyncStateWatch(StateWatch[LinkT], _Started):
 
 
 class AsyncServiceWatch(BaseServiceWatch, _AsyncStateWatch[WatchLink]):
-    """A `ServiceWatch` for `async with` or `await`."""
+    """The asyncio `ServiceWatch`. Await it or use `async with` to start watching."""
 
 
 class AsyncValueMirror(BaseValueMirror, _AsyncStateWatch[MirrorLink]):

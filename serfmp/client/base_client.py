@@ -43,12 +43,13 @@ class _Default(float):
 
 
 CONNECT_WAIT_S: Final[float] = _Default(10.0)
-"""Default seconds to keep trying to reconnect. An agent restart takes less."""
+"""Default seconds to keep trying to reconnect, long enough for an agent restart."""
 
 FIRST_WAIT_S: Final = 5.0
-"""Default seconds to retry the first connection to a local agent. A remote one is tried once, to allow failover.
+"""Default seconds to retry the first connection to a local agent.
 
-Unless it is lazy, `from_environment` uses `CONNECT_WAIT_S` for both.
+Remote agents are tried once, to allow failover. `from_environment(lazy=False)` has no other address to try, so it uses
+`CONNECT_WAIT_S` instead.
 """
 
 CONNECT_PAUSE_S: Final = 0.1
@@ -89,7 +90,7 @@ class Method(Generic[P, S, A]):
 
 @functools.cache
 def _with_result_type(function: FunctionType, is_async: bool) -> FunctionType:
-    """Return a copy of a function in `calls` that is annotated with the type of the result instead of the request.
+    """Copy a request builder from `calls`, changing its return annotation from `Call[T]` to the result type `T`.
 
     `help`, `inspect.signature` and `typing.get_type_hints` find the copy through the method's `__wrapped__`.
     """
@@ -105,7 +106,7 @@ def _with_result_type(function: FunctionType, is_async: bool) -> FunctionType:
 
 
 class BaseClient:
-    """Base class of both clients. Subclasses implement the I/O, and a `do` method that executes a request."""
+    """Base class of `Client` and `AsyncClient`. Subclasses implement the I/O, and a `do` method that runs a request."""
 
     record_types: ClassVar[dict[str, type[Subscription[object]]]]
     """The subscription class for each streaming RPC command. Internal."""
@@ -211,9 +212,10 @@ class BaseClient:
     node_address = Method(calls.node_address)
 
     def _prefer_control_socket(self, *, may_leave: bool = True) -> None:
-        """Switch to the control socket if there is one, because any user can bind the port while the agent restarts.
+        """Switch from the default TCP port to the agent's control socket, if that socket exists.
 
-        The client switches back only with `may_leave`, and only if the process has lost permission to open the socket.
+        The socket is safer, because any local user can bind the TCP port while the agent restarts. With `may_leave`,
+        fall back to TCP if this process has lost permission to open the socket.
         """
         address = self._address
         must_leave = may_leave and isinstance(address, ControlAddress) and address.is_forfeited()
@@ -221,7 +223,7 @@ class BaseClient:
             self._address = find_address(has_tls=False)
 
     def _read_token(self) -> str:
-        """Return the token for a new connection. Raise `ConnectError`."""
+        """Return the token for a new connection. Raise `ConnectError` if the token file is unusable."""
         try:
             self._auth = choose_token("", self.auth_file) or self._auth
         except ConnectError as error:
@@ -238,7 +240,7 @@ class BaseClient:
         return client
 
     def _add_link(self, link: LinkT) -> LinkT:
-        """Attach a background connection, so that it closes with the client and uses its retry period."""
+        """Adopt a background connection, which inherits this client's `connect_wait_s` and closes with the client."""
         link.is_lazy, link.start_wait_s = self._is_lazy, 0.0 if self._is_lazy else self._choose_wait_s()
         self._links.difference_update([other for other in self._links.copy() if other.has_ended])
         self._links.add(link)
@@ -252,7 +254,7 @@ class BaseClient:
         return self.reconnect and not self.is_closed
 
     def _choose_wait_s(self) -> float:
-        """Return the seconds to wait for an agent that does not listen."""
+        """Return how many seconds to keep retrying a refused connection."""
         wait_s = self._connect_wait_s
         if isinstance(wait_s, _Default) and not self.connections:
             wait_s = FIRST_WAIT_S if is_local(self._address) else 0.0

@@ -30,7 +30,7 @@ def _stop(reference: Callable[[], Link | None]) -> None:
 
 
 class BlockingWatch(BaseWatch[LinkT]):
-    """A watch of the blocking client, and a context manager that closes it."""
+    """Base class of the watches that `Client` returns. Usable as a context manager."""
 
     def __enter__(self) -> Self:
         return self

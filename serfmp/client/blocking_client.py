@@ -1,11 +1,12 @@
 """The blocking client, which all threads, forked children and signal handlers of a program may use concurrently.
 
-The agent answers the requests of one connection in order. So a client has three kinds of connections:
+The agent answers each connection's requests in order, so a client uses three kinds of connections:
 
-- A call borrows an idle connection, or opens one. It gives the connection back only after a complete answer, so an
-  exception at any point leaves nothing behind that another call could read.
-- Streams, monitors and queries are on one `SharedConnection`, as are the requests that refer to that connection.
-- Each registration and each watch has a `Link`.
+- An ordinary call borrows a connection from a pool. The connection is returned only after a complete response, so an
+  interrupted call leaves no data behind for another call to read.
+- Streams, monitors and queries use one `SharedConnection`. So do follow-up requests such as `respond` and `stop`, which
+  the agent accepts only on the original connection.
+- Each registration and watch has its own connection, which a background thread keeps open (`Link`).
 
 No lock is held during input or output, so a signal handler can make a call while its thread is inside another call.
 Each call has a time limit in seconds; None means no limit.
@@ -37,7 +38,7 @@ IDLE_LIMIT: Final = 16
 """Maximum number of idle connections in the pool. Extra connections are closed after their call."""
 
 WATCH_POLL_S: Final = 0.02
-"""Seconds between polls of a value watch while a single-threaded client waits on its own connection."""
+"""Seconds between polls of a `ValueWatch` while a single-threaded client is blocked in `wait_any`."""
 
 S = TypeVar("S")
 
@@ -94,7 +95,7 @@ class Client(BaseClient):
         """Held while the subscription connection (`_home`) and its I/O thread (`_shared`) are replaced."""
         self._is_single = False
         self.is_selected = False
-        """Whether the program has called `fileno`. Internal."""
+        """Whether the program called `fileno` in order to use `select`. Not public API."""
         self._holds_instance = False
         self._is_forked = False
         """Whether this is a forked child that has not connected yet. It may connect even if `reconnect` is off."""
@@ -208,8 +209,9 @@ class Client(BaseClient):
         are selected only if `nodes` lists them. The call returns when all outcomes are known, or after `timeout_s` (0
         means 30 seconds).
 
-        A handler's failure raises no error, so check each `state`. `ClientError` means that the query was not sent.
-        It is an `ArgumentError` if a node is unknown, no member matches, or a tag matches only part of a value.
+        A failed handler raises no error, so check each outcome's `state`. A `ClientError` means that the query was not
+        sent. Raise `ArgumentError` if a node is unknown or no member matches. To prevent accidents, also raise it if an
+        unanchored tag filter selects a member by a partial match, as `web` would match `webcache`.
         """
         from serfmp.client.query_outcomes import Outcomes
 
@@ -335,7 +337,7 @@ class Client(BaseClient):
         return False
 
     def _wait_until_true(self, condition: Callable[[], object], limit_s: float | None) -> bool:
-        """Let items arrive until a condition holds, or the client is closed. Return False after `limit_s` seconds."""
+        """Block until `condition()` is true or the client is closed. Return False if `limit_s` seconds pass first."""
         if self._is_single and self._home is not None:
             return self._home.read_until(lambda: self.is_closed or condition(), limit_s)
         return self._waiters.wait(lambda: self.is_closed or condition(), limit_s)
@@ -365,11 +367,14 @@ class Client(BaseClient):
             shared.stop()
 
     def fileno(self) -> int:
-        """Return the descriptor on which items arrive, for `select`, or -1. This implies `keep_to_one_thread`.
+        """Return a file descriptor for waiting on subscriptions with `select`, or -1 if disconnected.
 
-        Any call, including this one, may move items from the descriptor into their subscriptions. So before each wait,
-        get the descriptor again, then check that it is not -1 and that no subscription `is_ready`. After the wait, read
-        with a time limit of 0, as in `next_event(0)`, because `take` reads nothing. `wait_any` is simpler.
+        This calls `keep_to_one_thread`, so the client is no longer thread-safe afterwards. `wait_any` is simpler to
+        use.
+
+        `select` cannot see data that the client has already buffered. So before each wait, call `fileno` again, and
+        check that it is not -1 and that no subscription `is_ready`. After the wait, read with a zero timeout, as in
+        `stream.next_event(0)`. `stream.take()` does not read the socket.
         """
         FORKS.check()
         self.keep_to_one_thread()

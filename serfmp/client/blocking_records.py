@@ -1,7 +1,9 @@
 """The streams, monitors and queries of the blocking client.
 
-A forked child cannot use its parent's connections, but may read its subscriptions, as when a program daemonizes. So a
-stream or a monitor subscribes again when a child first reads it, and a fork waits for a query that nobody has read.
+A forked child, such as a daemonized program, may keep reading these objects, but cannot use its parent's connections.
+So streams and monitors resubscribe when the child first reads them. Queries cannot be resent, because their handlers
+would run twice. Instead, `os.fork` blocks for up to `FORK_WAIT_S` to collect the answers to each query that the forking
+thread has sent but not begun to read.
 """
 
 # ruff: noqa: SLF001  users see `Client`, so the steps that only its subscriptions take are private
@@ -22,7 +24,10 @@ from serfmp.client.protocol import Subscription
 from serfmp.client.waiting import deadline_after
 
 FORK_WAIT_S: Final = 15.0
-"""Maximum seconds that a fork waits for a query. The default query timeout is shorter, for up to 9,999 members."""
+"""Maximum seconds to delay a fork while a query finishes.
+
+This is longer than the default query timeout in clusters of up to 9,999 members.
+"""
 
 T = TypeVar("T")
 
@@ -69,7 +74,7 @@ class Records(Subscription[T]):
 
 
 class Renewal(CommandCall[object, object]):
-    """A request to resubscribe after a fork. Its records go to the existing subscription object."""
+    """A request that reconnects an existing subscription after a fork."""
 
     renewed: Subscription[object]
 
@@ -117,10 +122,10 @@ class Monitor(_Renewable[str]):
     """A subscription to the agent's log. Iterating waits for the next line without a time limit."""
 
     companion: Stream | None = None
-    """The stream that `Client.either` merged into this monitor. The reference keeps it open. Internal."""
+    """The event stream paired with this monitor by `Client.either`. This reference keeps the stream open. Internal."""
 
     def begin_reading(self) -> None:
-        """Resubscribe after a fork, along with any stream that `Client.either` merged in. Internal."""
+        """Resubscribe after a fork, along with any event stream merged in by `Client.either`. Internal."""
         if self.companion is not None:
             self.companion.begin_reading()
         super().begin_reading()
@@ -140,11 +145,11 @@ class Query(Records["serfmp.client.QueryAnswer"]):
         FORKS.awaited.add(self)
 
     def begin_reading(self) -> None:
-        """Mark the query as being read by this process, so that a fork does not wait for it. Internal."""
+        """Note that this process reads the answers, so they need not be collected for a forked child. Internal."""
         self._unread_in = None
 
     def settle(self) -> None:
-        """Collect an unread query's answers before a fork. Resending it would run its handlers twice. Internal."""
+        """Collect an unread query's answers before a fork, since the child cannot safely repeat the query. Internal."""
         if self._unread_in == _thread.get_ident() and self.conversation is not None:
             self._unread_in = None
             with suppress(ClientError):

@@ -18,10 +18,10 @@ from serfmp.client.protocol import READ_SIZE, Conversation, Subscription
 from serfmp.client.waiting import deadline_after, raise_if_from_handler, wait_readable
 
 RECORD_WAIT_S: Final = 0.001
-"""Seconds to wait for the rest of a TLS record. With 0 the socket would be non-blocking, and raise other errors."""
+"""Seconds to wait for the rest of a TLS record. Not 0, which would raise `SSLWantReadError` instead of timing out."""
 
 READS_BEFORE_CALL: Final = 64
-"""Maximum number of reads before a call, to drain pending records and detect a closed connection."""
+"""Maximum socket reads before sending a request, to consume pending data and detect a closed connection."""
 
 
 class Connection(Conversation):
@@ -60,7 +60,7 @@ class Connection(Conversation):
         return True
 
     def read_waiting(self) -> None:
-        """Process the data that has arrived. If the agent has stopped since the last call, `lost` is set afterwards."""
+        """Process pending input without blocking. If the connection has closed, set `lost` instead of raising."""
         with suppress(ConnectionLostError):
             for _ in range(READS_BEFORE_CALL):
                 if not self._read(0.0):
@@ -95,7 +95,7 @@ class Connection(Conversation):
         raise self.close(error).with_traceback(None)
 
     def close(self, error: Exception | None = None) -> ClientError:
-        """Close the socket, fail the requests and subscriptions, and return their error."""
+        """Close the socket, and return the exception with which pending requests and subscriptions fail."""
         lost = self._end_connection(error)
         with self._lock:
             self._socket.close()

@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 
 def convert(value: object, kind: type[T]) -> T:
-    """Return received data as this type. Unknown keys are ignored. Raise `ProtocolError`."""
+    """Convert received data to `kind`, ignoring unknown keys. Raise `ProtocolError` on a type mismatch."""
     try:
         return msgspec.convert(value, kind, builtin_types=(bytes,))
     except msgspec.ValidationError as error:

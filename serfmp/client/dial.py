@@ -88,7 +88,7 @@ def _connect(family: int, target: str | tuple[object, ...]) -> _socket.socket:
 
 
 def _resolve(address: str) -> list[tuple[int, str | tuple[object, ...], str]]:
-    """Return the addresses to try, IPv4 first: family, address for the socket, and address for errors."""
+    """Resolve `address` to (family, socket address, display name) tuples, IPv4 first."""
     try:
         path = unix_path(address)
         if path is not None:

@@ -22,13 +22,13 @@ _FALSE: Final = frozenset({"0", "f", "false"})
 
 
 class FallbackAddress(str):
-    """An address used because no control socket was accessible. The client checks again at each new connection."""
+    """An RPC address that the client uses only until the agent's unix control socket becomes accessible."""
 
     __slots__ = ()
 
 
 class ControlAddress(str):  # noqa: SLOT000  a subclass of `str` cannot have a slot
-    """The address of a control socket that the client has found, as opposed to one that the program has specified."""
+    """A control socket address that was detected automatically, rather than passed by the caller."""
 
     def __init__(self, _address: str) -> None:
         self._found_by = user_id()
@@ -46,7 +46,10 @@ class ControlAddress(str):  # noqa: SLOT000  a subclass of `str` cannot have a s
 
 
 def read_environment(*, lazy: bool = False) -> dict[str, Any]:
-    """Return the arguments `address`, `auth` and `tls` of a client; if `lazy`, read no file. Raise `ClientError`."""
+    """Read a client's `address`, `auth` and `tls` from the environment. Raise `ClientError` if they are invalid.
+
+    With `lazy`, the token file is not read.
+    """
     switch = os.environ.get("SERF_RPC_TLS", "").lower()
     if switch and switch not in _TRUE | _FALSE:
         raise ArgumentError(f"SERF_RPC_TLS must be true or false, not '{switch}'")
@@ -93,7 +96,7 @@ def find_token() -> tuple[str, str]:
 
 
 def _read(name: str) -> str:
-    """Return an environment variable without surrounding whitespace, as the agent reads it."""
+    """Return an environment variable, stripping whitespace just like the agent does."""
     return os.environ.get(name, "").strip()
 
 

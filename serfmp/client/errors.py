@@ -13,7 +13,7 @@ class ErrorKind(Enum):
 
     OTHER = auto()
     UNREACHABLE = auto()
-    """Connecting failed for a reason other than `REFUSED` or `NO_SOCKET`."""
+    """The address lookup, connection or TLS handshake failed, and no more specific kind applies."""
     REFUSED = auto()
     NO_SOCKET = auto()
     UNAUTHENTICATED = auto()
@@ -85,7 +85,7 @@ class JoinError(AgentError):
 
 
 class KeysError(AgentError):
-    """A change or listing of the gossip keys has failed on some nodes. `result` has their errors."""
+    """A gossip keyring operation failed on some nodes. `result` holds each node's error."""
 
     def __init__(self, text: str, result: serfmp.client.KeyResult) -> None:
         super().__init__(text)

@@ -48,10 +48,10 @@ class Inherited(Protocol):
 
 
 class Awaited(Protocol):
-    """A pending result that a fork waits for, because the child could not request it again."""
+    """An operation, such as a query, that must finish before the process forks, because the child cannot repeat it."""
 
     def settle(self) -> None:
-        """Block before a fork until the data that the child may need has arrived."""
+        """Block until this operation's results have arrived, so that a forked child inherits them."""
 
 
 class _Forks:
@@ -60,9 +60,9 @@ class _Forks:
     def __init__(self) -> None:
         self.inherited: WeakGroup[Inherited] = WeakGroup()
         self.threads: WeakGroup[Inherited] = WeakGroup()
-        """The background threads, which a forked child releases only after closing its inherited descriptors.
+        """The clients' background threads, which a forked child must discard after closing its inherited sockets.
 
-        Otherwise eventlet would remove those descriptors from the parent's epoll set too.
+        In the opposite order, eventlet would remove those sockets from an epoll set shared with the parent.
         """
         self.awaited: WeakGroup[Awaited] = WeakGroup()
         self.count = 0

@@ -1,8 +1,8 @@
 """Implements `Client.register`: a service instance that lasts until its `with` block or its process exits.
 
-Several processes can register the same instance, each on its own connection. `ServiceWatch.owner` would assign the same
-keys to all of them, so only the oldest connection gets the instance's `key`. The others poll the agent until they
-become the oldest.
+Programs can divide tasks among a service's instances with `ServiceWatch.owner`. If several processes register the same
+instance ID, only the one with the oldest connection gets tasks, so that no work is duplicated. The others poll the
+agent until their turn comes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from serfmp.client.link import AWAY, Connect, Link, LinkClient
 from serfmp.model import rpc_commands as rpc
 
 TURN_POLL_S: Final = 0.5
-"""Seconds between checks of whether this is now the oldest of the connections that registered the instance."""
+"""Seconds between polls while a process waits to take over a service instance that another process registered first."""
 
 
 class RegistrationLink(Link):
@@ -46,7 +46,10 @@ class RegistrationLink(Link):
         client.do(calls.await_announcement())
 
     def receive(self, client: LinkClient) -> None:
-        """Check whether this connection is the oldest to register the instance. Once it is, only detect disconnects."""
+        """Ask the agent whether this process now owns the instance; once it does, only keep the connection up.
+
+        If several processes register the same instance, the one with the oldest connection owns it.
+        """
         if self._is_first:
             client.restore_connection()
             return
@@ -55,7 +58,7 @@ class RegistrationLink(Link):
         self.poll_s = None if self._is_first else TURN_POLL_S
 
     def on_loss(self) -> None:
-        """Give up the instance's `key` on disconnect, because another process that registers it may reconnect first."""
+        """Give up ownership of the service instance, since another process with the same ID may take over."""
         self._is_first = False
 
     @property
@@ -113,10 +116,11 @@ class BaseRegistration:
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """The value to compare with `ServiceWatch.owner(...).key`: the instance's service, node and ID.
+        """The instance's `(service, node, ID)`.
 
-        If several processes register the instance, only the earliest gets the ID. For the others, and while
-        disconnected, the ID is empty, so that they own no keys.
+        When sharding work with a `ServiceWatch`, a job is yours if `watch.owner(job).key` equals this key. To prevent
+        duplicate work, the ID is empty while disconnected, or while another process holds an earlier registration of
+        this instance.
         """
         return self._link.key
 
@@ -144,5 +148,8 @@ class Registration(BaseRegistration):
         return self._link.heartbeat(state, output, check)
 
     def close(self) -> None:
-        """Deregister the instance, and wait up to 5 s for the announcement. A forked child cannot deregister it."""
+        """Deregister the instance, and wait up to 5 s for the change to be broadcast.
+
+        Forked children cannot deregister it.
+        """
         self._link.close()

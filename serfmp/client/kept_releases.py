@@ -1,4 +1,4 @@
-"""Reads and writes the desired releases of rollouts (`serfmp.rollout.kept`) through a blocking `Client`."""
+"""Reads and writes *desired releases*: the releases that hosts should run, set with `serfmp rollout -keep`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ WRITE_WAIT: Final = 30.0
 """Maximum seconds to wait for members to confirm a write: long enough for a crashed member to be declared failed."""
 
 QUIET_WAIT: Final = 5.0
-"""Seconds into `WRITE_WAIT` after which the slow members are reported to the operator."""
+"""Seconds to wait silently before telling the operator which members have not yet confirmed a write."""
 
 NO_VALUES: Final = "orchestration is not enabled on this agent; use another agent with -rpc-addr"
 
@@ -30,31 +30,31 @@ _REPLACED: Final = "a concurrent write replaced it"
 
 
 def find_obstacle(stats: Mapping[str, str]) -> str:
-    """Return why an agent cannot list the desired releases, or "". `stats` is the `serf` section of its statistics."""
+    """Return why an agent's key-value store is unreadable, or "". `stats` is the `serf` section of its statistics."""
     return stats.get("values_doubt", "") if "values" in stats else NO_VALUES
 
 
 def read(client: Client) -> tuple[dict[str, KeptRelease], list[str]]:
-    """Return the desired releases by name, and error messages for the entries that cannot be decoded."""
+    """Return the releases that hosts should run, by rollout name, and any decoding errors."""
     return read_releases(client.list_values(RELEASES_PREFIX))
 
 
 def read_known(client: Client) -> dict[str, KeptRelease]:
-    """Return the desired releases by name; empty if the agent's key-value store is disabled or not yet synced."""
+    """Return the releases that hosts should run, by rollout name; empty if the store is disabled or unsynced."""
     return {} if find_obstacle(client.stats()["serf"]) else read(client)[0]
 
 
 def find(client: Client, name: str) -> KeptRelease | None:
-    """Return the desired release with this name; None if there is none, or the agent cannot list releases."""
+    """Return the release that hosts should run for the rollout `name`, or None if unknown."""
     return read_known(client).get(name)
 
 
 def store(
     client: Client, progress: RolloutProgress, now: float, on_wait: Callable[[str], None]
 ) -> tuple[ProblemKind, str]:
-    """Save a rollout's release as the desired release, which hosts catch up to.
+    """Save a rollout's release, so that new and returning hosts install it automatically.
 
-    Return a problem's kind and message. The message is empty on success.
+    Return (error kind, error message). The message is empty on success.
     """
     name = progress.plan.task.name
     try:
@@ -76,7 +76,7 @@ def store(
 
 
 def delete(client: Client, name: str, on_wait: Callable[[str], None]) -> str:
-    """Delete a desired release. Return why the deletion is unconfirmed; empty if it is confirmed."""
+    """Delete the release saved for the rollout `name`. Return an error message unless the members confirm."""
     status = _write(client, name, None, on_wait, None)
     return _REPLACED if status is None else describe_write(status, status.missing)
 
@@ -84,9 +84,10 @@ def delete(client: Client, name: str, on_wait: Callable[[str], None]) -> str:
 def _write(
     client: Client, name: str, value: bytes | None, on_wait: Callable[[str], None], awaited: Collection[str] | None
 ) -> ValueStatus | None:
-    """Write or delete a desired release. Return its replication status; None if another write replaced it.
+    """Store the release that hosts should run for the rollout `name`, or delete it if `value` is None.
 
-    Wait for a majority and for the `awaited` members (None: all). `on_wait` receives a message if they are slow.
+    Wait for confirmation from a majority and from the `awaited` members (None means all). `on_wait` receives a message
+    if they are slow. Return the replication status, or None if the key was overwritten during the wait.
     """
     key = key_of(name)
     if value is None:
@@ -109,9 +110,10 @@ def _has_failed(status: ValueStatus, nodes: Collection[str]) -> bool:
 
 
 def _has_majority(status: ValueStatus, targets: Collection[str]) -> bool:
-    """Return whether a majority of the members has stored the write.
+    """Return whether a majority of the members has acknowledged the key-value write that `status` describes.
 
-    Members outside `targets` need only respond, so that a full disk on one of them cannot block the rollout.
+    Members in `targets` count only if they stored the write. Other members need only reply, so that a full disk on an
+    unrelated host cannot block the rollout.
     """
     present = [one for one in status.members if not one.is_absent]
     reached = [one for one in present if one.is_stored or (one.state is ValueState.LACKING and one.node not in targets)]

@@ -30,7 +30,7 @@ RETRY_S: Final = 0.05
 """Seconds before the first attempt to connect again. The pause doubles after each failure."""
 
 RETRY_LIMIT_S: Final = 1.0
-"""Maximum seconds between reconnection attempts: far less than the lease after which a registration expires."""
+"""Maximum seconds between reconnection attempts. Clients must reconnect well before their registrations expire."""
 
 CLOSE_LIMIT_S: Final = 5.0
 """Maximum seconds that `close`, or a lazy client's `start`, waits for an unresponsive agent."""
@@ -49,7 +49,7 @@ S = TypeVar("S")
 
 
 class LinkClient(Protocol):
-    """The part of `Client` that a link uses."""
+    """The methods of `Client` that a background connection (`Link`) needs."""
 
     reconnect: bool
 
@@ -63,10 +63,10 @@ class LinkClient(Protocol):
         """Wait for an item. Return False after `limit_s` seconds."""
 
     def restore_connection(self) -> None:
-        """Read what has arrived. Raise `ClientError` if the connection is lost."""
+        """Check that the connection is alive by reading any pending data. Raise `ClientError` if it was lost."""
 
     def fileno(self) -> int:
-        """Return the descriptor on which items arrive."""
+        """Return the file descriptor of the socket that is connected to the agent."""
 
     def close(self) -> None:
         """Close the connection."""
@@ -103,19 +103,19 @@ class Link(ABC):
         self.error: ClientError | None = None
         """Why there is no connection; None while there is one."""
         self.waiters = Waiters()
-        """Woken after each change that a reader can see."""
+        """The threads and tasks that are waiting for new data, or for the connection's state to change."""
         self.on_change: Callable[[], None] | None = None
-        """Called instead of logging when the message of `error` changes, or the error clears."""
+        """An optional callback for changes to `error`. Without a callback, those changes are logged."""
         FORKS.check()
         FORKS.inherited.add(self)
 
     @abstractmethod
     def begin(self, client: LinkClient) -> None:
-        """Set up a new connection, and process any records received meanwhile. May raise `ClientError`."""
+        """Send a new connection's initial requests, and process any buffered updates. May raise `ClientError`."""
 
     @abstractmethod
     def receive(self, client: LinkClient) -> None:
-        """Process what has arrived, without waiting for more. Raise `ClientError` at the end of the connection."""
+        """Process received data without blocking. Raise `ClientError` if the connection has closed."""
 
     def finish(self, client: LinkClient) -> None:  # noqa: B027  optional
         """Send any final requests before the link disconnects. May raise `ClientError`."""
@@ -153,7 +153,10 @@ class Link(ABC):
         return (error := self.error) is not None and is_not_listening(error) and not self.is_closed
 
     def resume_after_fork(self) -> None:
-        """Start a thread if this is a forked child, and give it a moment to catch up. Each read of a watch calls it."""
+        """Restart the background thread in a forked child, and wait briefly for fresh data.
+
+        Called before every read.
+        """
         FORKS.check()
         if self.is_inherited and not self.is_closed:
             self._catch_up_until = time.monotonic() + CATCH_UP_S
@@ -220,7 +223,7 @@ class Link(ABC):
                 pause = doubled(pause, RETRY_LIMIT_S)
 
     def follow(self, client: LinkClient) -> None:
-        """Wait for input, for `poll_s` or for `stop`, and then call `receive`."""
+        """Wait up to `poll_s` seconds for input, then call `receive`. `stop` interrupts the wait."""
         if self._waker is not None:
             self._waker.wait([client.fileno()], self.poll_s)
         if not self.is_closed:

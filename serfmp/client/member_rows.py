@@ -1,6 +1,6 @@
-"""Members as named tuples, for `serfmp members`.
+"""A lightweight representation of members as named tuples, for the `serfmp members` command.
 
-With `serfmp.client.Member`, a dataclass, that command would execute 5 % more instructions.
+Using the `serfmp.client.Member` dataclass instead would cost that command 5 % more CPU instructions.
 """
 
 from collections.abc import Mapping

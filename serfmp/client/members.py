@@ -12,7 +12,10 @@ from serfmp.model import rpc_commands as rpc
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A member of the cluster. `protocol_…` are versions of the gossip protocol, `delegate_…` those of Serf's."""
+    """A cluster member.
+
+    `protocol_…` fields are gossip protocol versions, and `delegate_…` are Serf protocol versions.
+    """
 
     name: str
     address: str

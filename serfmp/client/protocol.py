@@ -30,7 +30,7 @@ QUEUE_LIMIT: Final = 65536
 """Maximum number of items queued for a subscription; the oldest ones are dropped."""
 
 QUERY_LIMIT: Final = 1024
-"""Maximum number of received queries that a connection remembers. An agent remembers no more."""
+"""Maximum number of received queries that a connection remembers. Matches the agent's own limit."""
 
 WITHOUT_BODY: Final = frozenset({"Authentication required", "Handshake required", "Unsupported command"})
 """Errors of a request that was not processed. No body follows, whatever the command."""
@@ -42,7 +42,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Subscription(Expected, Generic[T_co]):
-    """A subscription, with a queue of the items that the program has not read yet."""
+    """Buffers the events, log lines or other items that the agent streams to a client."""
 
     conversation: Conversation | None = None
     """The connection that carries the items, once the agent has accepted the request."""
@@ -90,7 +90,7 @@ class Subscription(Expected, Generic[T_co]):
         self.wake()
 
     def end(self) -> bool:
-        """Stop accepting records. Return True if the caller must send `stop`, which queries do not need. Internal."""
+        """End the subscription locally. Return whether the caller must also send `stop` to the agent. Internal."""
         self._ended = True
         was_open = self.conversation is not None and bool(self.conversation.subscriptions.pop(self.sequence, None))
         self.wake()
@@ -107,7 +107,7 @@ class Conversation:
         self.subscriptions: dict[int, Callable[[], Subscription[object] | None]] = {}
         """A getter for each open subscription, by the sequence number of its request. Internal."""
         self._explain_end: Callable[..., ClientError] = explain_plain_end
-        """Returns the error for a lost connection. Connecting with TLS replaces it."""
+        """The function that builds the exception for a lost connection. TLS connections use a different function."""
         self._requests: dict[int, CommandCall[object, object]] = {}
         """Requests that have not been answered."""
         self._reset_input()
@@ -132,7 +132,7 @@ class Conversation:
             del self._queries[next(iter(self._queries))]
 
     def check_response(self, request: CommandCall[object, object]) -> None:
-        """Reject a response to a query from a previous connection, whose ID may have been reused. Internal."""
+        """Raise `AgentError` if `request` answers a query from an earlier connection, as IDs get reused. Internal."""
         if request.query is not None and hash(request.query) not in self._queries:
             raise AgentError("No pending queries matching ID")  # the agent's text for a query that has ended
 
@@ -150,7 +150,10 @@ class Conversation:
         return self.lost
 
     def _begin(self, request: CommandCall[object, object]) -> bytes:
-        """Register a prepared request and return its bytes. Raise `lost` if the connection has ended."""
+        """Mark a request as awaiting its response, and return the bytes to send.
+
+        Raise `ClientError` if disconnected.
+        """
         if self.lost is not None:
             raise self.lost.with_traceback(None)
         request.is_sent = True
@@ -201,12 +204,12 @@ class Conversation:
             subscription.add(body)
 
     def _hold(self, subscription: Subscription[object]) -> Callable[[], Subscription[object] | None]:
-        """Return a getter with a strong reference, which keeps the subscription and its reader task alive."""
+        """Return a callable that returns `subscription`, keeping it and its reader task alive."""
         return lambda: subscription
 
 
 def explain_plain_end(_error: Exception | None, address: str, *, has_received: bool) -> ClientError:
-    """Return the error for the end of a connection without TLS."""
+    """Return the exception to raise when a non-TLS connection closes."""
     text = "" if has_received else f": {address} did not answer; is it the RPC address of an agent?"
     return ConnectionLostError(f"client closed{text}")
 

@@ -1,7 +1,7 @@
-"""Decides the outcome of a query on each selected member, for both clients and `serfmp query -summary`.
+"""Works out whether a query succeeded on each member, for the `query_outcomes` methods and `serfmp query -summary`.
 
-Every member starts as `unknown`, so a lost packet can never look like a success. An error is raised only while it is
-certain that nothing was sent. After that, a lost connection leaves the remaining members `unknown`.
+Every member starts as `unknown`, so a lost packet can never look like a success. An error is raised only if the query
+was definitely not sent. If the connection is lost after sending, members that have not replied stay `unknown`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,10 @@ class QueryOutcome:
     reason: str = ""
     """An explanation for people. Its wording may change between releases."""
     output: bytes | None = b""
-    """The response, or the standard error of a failed handler with `report_errors`. None if it could not be sent."""
+    """The node's response, or None if the node could not send it.
+
+    If the handler failed and has `report_errors` set, this is its standard error instead.
+    """
 
 
 class _Verdict(NamedTuple):
@@ -72,9 +75,10 @@ _PENDING: Final[Mapping[str, str]] = {
 
 
 class Outcomes:
-    """Tracks one query's outcome on each selected member. Raise `ArgumentError` if its filters look mistaken.
+    """Tracks one query's outcome on each selected member.
 
-    `stats` is the `serf` section of the agent's statistics, used to find members missing since the agent restarted.
+    See `Client.query_outcomes` for the arguments and errors. `stats` is the `serf` section of the agent's statistics,
+    which names the members that have been missing since the agent restarted.
     """
 
     def __init__(
@@ -94,7 +98,7 @@ class Outcomes:
         self._statuses = {one.name: one.status for one in members}
         self._matching = _match(members, nodes, tags or {})
         self.selected = {node for node in self._matching if nodes or self._statuses[node] in {"alive", "failed"}}
-        """The nodes that get an outcome. Members that left are included only if `nodes` lists them."""
+        """The nodes to report a query result for. Members that left are included only if `nodes` lists them."""
         if not self.selected:
             raise ArgumentError("all matching members have left" if self._matching else "no member matches the filters")
         self._stats = {} if nodes else stats or {}
@@ -111,7 +115,7 @@ class Outcomes:
 
     @property
     def may_be_running(self) -> bool:
-        """Whether an awaited node has confirmed that it received the query."""
+        """Whether any node has acknowledged the query but not yet reported a result."""
         return not self.awaited.isdisjoint(self._acks)
 
     def describe_omissions(self) -> Iterator[str]:

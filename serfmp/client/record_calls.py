@@ -1,6 +1,7 @@
-"""Requests for the members' service records (`serfmp.model.services.records`). They are not client methods.
+"""Internal RPC requests for members' service records, the encoded lists of their service instances.
 
-Serf and agents before 0.3.0 ignore the extra fields, and answer as if no member had a record.
+These requests add the `Records` and `Kept` fields to `members-filtered`. Serf and agents before 0.3.0 ignore both
+fields, and return no records.
 """
 
 from __future__ import annotations
@@ -22,12 +23,15 @@ _POLL_S: Final = 0.1
 
 
 class StaleServices(NamedTuple):
-    """The last known instances that an agent still serves, and how current its view is."""
+    """The stale service data that an agent falls back on while members are unreachable."""
 
     members: list[tuple[Member, bytes]]
     """The unreachable members whose last known instances are still served, each with its encoded service record."""
     freshness: Mapping[str, str]
-    """Maps `Availability` (the state of a service's best instance) to the data's `Freshness`. Empty on older agents."""
+    """How far each kind of service lookup result can be trusted. Empty on older agents.
+
+    For example, `{"absent": "unknown"}` means that a service with no listed instances may still have some.
+    """
     doubt: str
 
 
@@ -38,7 +42,7 @@ def members_with_records(*, name: str = "", status: str = "") -> Call[list[tuple
 
 
 def stale_services() -> Call[StaleServices]:
-    """Return the last known instances, and their freshness. Serf returns neither."""
+    """Fetch the last known service instances of unreachable members. Serf agents return an empty result."""
 
     def make(answer: Members) -> StaleServices:
         return StaleServices(pair_with_records(answer), answer["Freshness"], answer["Doubt"])
@@ -48,7 +52,10 @@ def stale_services() -> Call[StaleServices]:
 
 
 def find_outdated(client: Client) -> list[str]:
-    """Return the live members whose current service record the agent still lacks after `PATIENCE_S`."""
+    """Return the names of the live members whose latest service instances the agent has not managed to fetch.
+
+    Wait up to `PATIENCE_S` for pending fetches first.
+    """
 
     def read_outdated() -> set[tuple[str, bytes]]:
         rows = client.do(members_with_records(status="alive"))

@@ -1,4 +1,4 @@
-"""Aliases of the registration requests, for programs that import them from here as version 0.3.0 documented."""
+"""Re-exports the service registration requests, for compatibility with version 0.3.0."""
 
 from serfmp.client.calls import (
     await_announcement,

@@ -62,18 +62,19 @@ from serfmp.system.user import list_ancestors, user_at_host
 T = TypeVar("T")
 
 VIEW_SHARE: Final = 0.05
-"""Target fraction of a rollout driver's time for reading the member list, which is slow in a large cluster."""
+"""The fraction of its time that a rollout aims to spend fetching the member list, which is slow in a large cluster."""
 
 RECONNECT_PAUSE: Final = 0.2
 
 UNPLANNED_RESTART: Final = 30.0
-"""Seconds to keep reconnecting if the client's agent goes down while its own node runs the rollout's handler.
+"""Seconds to keep reconnecting if a deploy unexpectedly restarts the agent that this client uses.
 
-This applies without the `restart` option: a handler that runs apt may restart the agent unexpectedly.
+This applies to rollouts without the `restart` option, while that agent's node is being deployed. For example, a handler
+that runs apt may restart the agent.
 """
 
 SLOW_RESTART: Final = 10.0
-"""Seconds without a connection after which the operator is warned. A usual restart takes less."""
+"""Seconds without a connection before warning the operator. Longer than a normal agent restart."""
 
 _CURES: Final = {Doubt.JOINING: ProblemKind.NEEDS_FORCE, Doubt.FETCHING: ProblemKind.NONE}
 """The fix to suggest for each cause of a stale view. The default is to force-leave failed members."""
@@ -89,12 +90,12 @@ class _ClientHost:
         self.is_interrupted = False
         self.doubt_kind = ProblemKind.NONE
         self.node = ""
-        """The name of the agent; empty until the view has been read."""
+        """The node name of the connected agent. Empty until the first call to `read_view`."""
         self._view = ClusterView((), "the member list has not been loaded")
         self._next_read = 0.0
         self._connections = 0
         self._expected: set[str] = set()
-        """Previously live members that the restarted agent does not list yet. Awaited until `_expected_until`."""
+        """Previously live members that the rollout waits for the restarted agent to rediscover."""
         self._expected_until = 0.0
 
     def wall_time(self) -> float:
@@ -113,9 +114,9 @@ class _ClientHost:
         return kept_releases.store(self.client, progress, self.wall_time(), self._on_warning)
 
     def read_view(self, client: Client, plan: RolloutPlan, *, needs_records: bool, force: bool) -> None:
-        """Reread the member list, unless it was read recently.
+        """Fetch the member list from the agent, unless it was fetched recently.
 
-        With `needs_records`, the view counts as stale if a live member's current service record is missing.
+        With `needs_records`, mark the list as stale if the agent lacks the latest service instances of any live member.
         """
         began = time.monotonic()
         if began < self._next_read:
@@ -139,7 +140,7 @@ class _ClientHost:
         self._next_read = began + min(max(TICK, (time.monotonic() - began) / VIEW_SHARE), VIEW_AGE)
 
     def on_reconnect(self) -> None:
-        """Treat the view as stale until the restarted agent lists the previous live members, or for `DOUBT_TIME`."""
+        """Distrust the member list for up to `DOUBT_TIME`, while the restarted agent rediscovers its members."""
         self._expected |= {name for name, status in self._view.statuses.items() if status == "alive"}
         self._expected_until, self._next_read = time.monotonic() + DOUBT_TIME, 0.0
 
@@ -212,7 +213,10 @@ class Rollouts:
 
     @_client_errors()
     def plan(self, name: str, payload: bytes | str = b"", options: RolloutOptions | None = None) -> RolloutPlan:
-        """Return the plan of a new rollout of the handler for `query:NAME`. Nothing is sent to other nodes."""
+        """Plan a rolling deploy that runs the `query:NAME` handler on each target, and return the plan.
+
+        Nothing is sent to other nodes.
+        """
         return self._plan(name, payload, options, is_rollback=False)
 
     def _plan(
@@ -259,7 +263,7 @@ class Rollouts:
 
     @_client_errors()
     def plan_rollback(self, name: str, payload: bytes | str, **options: Any) -> RolloutPlan:
-        """Plan a rollback to `payload`. `options` are `RolloutOptions` fields; they override the desired release's."""
+        """Plan a rollback to `payload`. `options` override the `RolloutOptions` saved with the desired release."""
         if not payload:
             raise UserError(rollback.ask_for_version(kept_releases.find(self.client, name)))
         stats = self.client.stats()["serf"]
@@ -286,15 +290,16 @@ class Rollouts:
     def run(self, plan: RolloutPlan, *, replace: bool = False, kill: bool = False) -> RolloutReport:
         """Run a new plan until it completes or stops, and return its report.
 
-        A failed deploy raises no error, so check the report's `outcome`. It is `interrupted` after a lost connection.
-        `replace` aborts an unfinished rollout of the same name and waits for its handlers, or stops them with `kill`.
+        A failed deploy raises no error, so check the report's `outcome`. A lost connection gives the outcome
+        `interrupted`. `replace` aborts an unfinished rollout of the same name and waits for its handlers. Add
+        `kill=True` to terminate them instead.
         """
         progress = RolloutProgress(plan)
         return self._follow(progress, procedures.begin(progress, self._host, replace=replace, kill=kill))
 
     @_client_errors()
     def resume(self, rollout: str, skip: Sequence[str] = (), *, force: bool = False) -> RolloutReport:
-        """Continue a rollout, like `run`. Nodes in `skip` are not started, and do not affect the outcome."""
+        """Continue a rollout, like `run`. Nodes in `skip` are left out, and do not affect the outcome."""
         plan, skip = self._find(rollout, must_be_unique=True), calls.as_list(skip)
         self._warn(planning.check_skip(set(skip).difference(plan.targets), read_members(self.client)))
         self._require_values(plan)
@@ -304,7 +309,7 @@ class Rollouts:
         return self._verify_kept(self._follow(progress, procedures.resume(progress, self._host)))
 
     def interrupt(self) -> None:
-        """Ask `run` or `resume` to start no more nodes, and to return once the running ones finish. Does not block.
+        """Ask `run` or `resume` to return once the nodes currently being deployed finish. Does not block.
 
         A signal handler, `on_progress` or another thread may call this.
         """
@@ -319,10 +324,13 @@ class Rollouts:
 
     @_client_errors()
     def output(self, rollout: str, node: str) -> bytes:
-        """Return the tail of a node's handler output so far; only the last line if the node has no `orchestration`.
+        """Return the tail of the output that a rollout's handler has produced on `node` so far.
 
-        If `rollout` is a name and the node is catching up to the desired release, or failed to catch up, return the
-        output of its last attempt. Raise `RolloutError` if the node is not a target, or its output is unavailable.
+        A node with `orchestration` turned off provides only the last line. Raise `RolloutError` if the node is not a
+        target, or its output is unavailable.
+
+        A node that missed a `-keep` rollout installs the release by itself later. If that attempt is running or has
+        failed, pass the rollout's name instead of its ID to get the attempt's output.
         """
         progress = self._find_all(self._find_attempt(rollout, node) or rollout)
         planning.require_known("output", [node], progress.plan.targets, f"target of rollout {progress.plan.task.id}")
@@ -365,7 +373,7 @@ class Rollouts:
 
     @_client_errors()
     def find_trouble(self) -> tuple[Sequence[RolloutSummary], Mapping[str, Sequence[LastRun]]]:
-        """Return the unfinished rollouts, and those of each node's latest runs that are failed or aborted deploys."""
+        """Return the unfinished rollouts, and each node's failed or aborted deploys. Only the latest runs count."""
         summaries, replies = self._survey(ListRuns(wants_last_runs=True, history=History.OPEN))
         return summaries, {node: [run for run in one.last_runs if run.is_rejected] for node, one in replies.items()}
 
@@ -398,7 +406,10 @@ class Rollouts:
 
     @_client_errors()
     def kept(self) -> dict[str, KeptReport]:
-        """Return the desired releases by name, each with the state of the live hosts that it selects."""
+        """Return the releases that hosts should run (set with `-keep`), keyed by rollout name.
+
+        Each report shows whether the matching live hosts have installed that release.
+        """
         if obstacle := kept_releases.find_obstacle(self.client.stats()["serf"]):
             raise UserError(f"Cannot read the desired releases: {obstacle}")
         releases, problems = kept_releases.read(self.client)
@@ -414,7 +425,7 @@ class Rollouts:
 
     @_client_errors()
     def forget(self, name: str) -> tuple[str, ...]:
-        """Delete a desired release, so that hosts stop catching up to it. Return any problems."""
+        """Delete the release saved for the rollout `name`, so that hosts stop installing it. Return any problems."""
         if "values" not in self.client.stats()["serf"]:
             raise UserError(f"Cannot delete the desired release: {kept_releases.NO_VALUES}")
         releases, _ = kept_releases.read(self.client)
@@ -474,7 +485,7 @@ class Rollouts:
         return progress
 
     def _find_attempt(self, name: str, node: str) -> str:
-        """Return the run ID of a node's attempt to catch up to the desired release; empty if there is none."""
+        """Return the run ID of a node's automatic attempt to install a release that it missed, or ""."""
         kept = self.kept().get(name) if kept_releases.find(self.client, name) else None
         standing = kept.hosts.get(node) if kept else None
         return standing.run if standing and standing.state is not HostState.LATER else ""
@@ -508,9 +519,9 @@ class Rollouts:
         return dataclasses.replace(report, newcomers=planning.find_newcomers(report.plan, members), absent=absent)
 
     def _verify_kept(self, report: RolloutReport) -> RolloutReport:
-        """Downgrade a successful `keep` rollout to unfinished if the stored desired release is still an older one.
+        """Mark a successful `-keep` rollout as unfinished if new hosts would still install an older release.
 
-        This can happen because the CLI up to version 0.4.0 does not update the desired release.
+        This can happen because the CLI up to version 0.4.0 does not save the release.
         """
         task, kept = report.plan.task, None
         if task.keep and report.outcome is RolloutOutcome.OK:
@@ -569,7 +580,7 @@ class Rollouts:
         return own is not None and (own.phase is Phase.STARTING or own.status.state in ACTIVE)
 
     def _connect_again(self, error: ClientError, seconds: float) -> float:
-        """Reconnect to the agent, and return the seconds taken. Raise `error` if that fails for `seconds`."""
+        """Try to reconnect for up to `seconds`, and return the time taken. Raise `error` on failure."""
         began = time.monotonic()
         warn_at = began + min(SLOW_RESTART, seconds / 2)
         while self._reconnect and time.monotonic() < began + seconds and not self._host.is_interrupted:

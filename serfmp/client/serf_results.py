@@ -1,4 +1,4 @@
-"""The results of Serf's frequent commands: members, events, and the answers to a query. They need no msgspec."""
+"""Result types for members, events and queries. This module avoids msgspec, which is slow to import."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from serfmp.wire.msgpack_raw import Decoded
 
 @dataclass(frozen=True, slots=True)
 class MemberEvent:
-    """A change of members; `kind` is member-join, member-leave, member-failed, member-update or member-reap."""
+    """A membership change. `kind` is member-join, member-leave, member-failed, member-update or member-reap."""
 
     kind: str
     members: tuple[Member, ...]

@@ -1,4 +1,4 @@
-"""The results of the commands about services."""
+"""Result types and parsers for service lookups."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = ["CheckStatus", "Drain", "Freshness", "Instance", "ServiceReport", "Se
 @loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class ServiceReport:
-    """The result of `Client.service_report`: the cluster's instances, and the local node's checks and drains."""
+    """The cluster's service instances and the local node's health, as returned by `Client.service_report`."""
 
     node: str
     """Name of the agent's node."""
@@ -38,7 +38,7 @@ class ServiceReport:
     doubt: str = ""
     """Why the agent may not know all instances; empty if `freshness` is current."""
     kept: tuple[str, ...] = ()
-    """The services for which some or all instances are last known instances, and may be stale."""
+    """The names of the services whose entries in `instances` include possibly stale data from unreachable members."""
     freshness: Freshness = Freshness.CURRENT
     """How current `instances` is. If `UNKNOWN`, an instance may be running even though it is not listed."""
 
@@ -62,9 +62,10 @@ def filter_members(
 def find_instances(
     members: Iterable[tuple[Member, bytes]], name: str = "", *, passing: bool = False
 ) -> tuple[Instance, ...]:
-    """Return the instances in the tags and records of these members, sorted by service, node and ID.
+    """Return the service instances that these members advertise, sorted by service, node and ID.
 
-    If a member is listed twice, as `failed` and as `kept` (last known), later instances replace those with the same ID.
+    An unreachable member may appear twice in `members`: once as failed, and once in its last known state. For each
+    instance ID, the entry that comes later in `members` wins.
     """
     found = {
         instance.key: instance
@@ -107,7 +108,7 @@ def _make_drain(row: rpc.Drain) -> Drain:
 
 
 def make_causes(answer: rpc.Services) -> list[Causes]:
-    """Return the checks and drains reported by the nodes that the request listed in its `Ask` field."""
+    """Extract each queried node's checks and drains from a `services` response."""
     return [
         Causes(row["Node"], convert(row["Checks"], list[CheckStatus]), [*map(_make_drain, row["Drains"])], row["Error"])
         for row in answer["Why"]

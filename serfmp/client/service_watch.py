@@ -71,7 +71,7 @@ class WatchLink(Link):
         self._all: dict[tuple[str, str], Instance] = {}
         """All instances received from the agent, usable or not, by node and instance ID."""
         self._unconfirmed: set[tuple[str, str]] = set()
-        """Instances seen only on earlier connections. They are kept while the restarted agent may lack state."""
+        """Instances seen only before the last reconnect. They are kept until the agent sends a reliable list."""
         self.view = View(
             (), "the agent has not sent the instances yet, or the watch was not awaited", Freshness.UNKNOWN
         )
@@ -116,7 +116,7 @@ class WatchLink(Link):
         self._show(self.view.with_doubt(NO_CONNECTION))
 
     def current(self) -> View:
-        """Return the latest view, marked as stale if the watch is closed."""
+        """Return the latest instance list, marked as stale if the watch is closed."""
         if self.is_closed:
             return self.view.with_doubt("the watch is closed")
         self.resume_after_fork()
@@ -133,7 +133,10 @@ class BaseServiceWatch(StateWatch[WatchLink]):
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """The instances, sorted by node and ID. Raise `UnsureError` if there are none and `freshness` is unknown."""
+        """The service's instances, sorted by node and ID.
+
+        Raise `UnsureError` if none are known, but the agent's data is too incomplete to rule them out.
+        """
         instances, doubt, freshness = self._link.current()
         if freshness is Freshness.UNKNOWN and not instances:
             raise self._unsure(doubt)
@@ -146,7 +149,7 @@ class BaseServiceWatch(StateWatch[WatchLink]):
 
     @property
     def freshness(self) -> Freshness:
-        """Whether the list is current, last known or unknown."""
+        """How far `instances` can be trusted: `CURRENT`, `LAST_KNOWN` (possibly stale) or `UNKNOWN`."""
         return self._link.current().freshness
 
     def __iter__(self) -> Iterator[Instance]:

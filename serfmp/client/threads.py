@@ -1,12 +1,13 @@
 """Starts and stops the clients' background threads.
 
-They run inside the user's program, so these rules hold:
+These threads run inside the user's program, so they follow three rules:
 
-- They block signals. The kernel delivers a signal to any thread that accepts it, so a program that blocks SIGTERM for a
-  critical section, or for `sigwait`, would be killed through our thread.
-- They do not delay the exit. Once the interpreter shuts down they never run again, so none is started or awaited.
-- They do not survive a fork. Under gevent and eventlet a thread is a greenlet, which does survive, and the loop would
-  then poll the descriptors that the child has closed. So the child unwinds those greenlets.
+- They block signals. The kernel delivers a signal to any thread that accepts it, so SIGTERM could otherwise kill a
+  program that has blocked it in all of its own threads.
+- They do not delay the program's exit. Threads cannot run during interpreter shutdown, so none is started or joined
+  then.
+- They do not survive a fork. gevent and eventlet replace threads with greenlets, which would survive and keep polling
+  sockets that the child has closed. So the child kills each of these greenlets by raising an exception in it.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class ClientThread:
 
     @property
     def is_current(self) -> bool:
-        """Whether the caller is this thread. False for a greenlet that a forked child unwinds."""
+        """Whether the caller is running in this background thread. A fork resets this to False in the child."""
         return self._ident == _thread.get_ident()
 
     def start(self, work: Callable[[], None], is_needed: Callable[[], object]) -> None:
@@ -105,7 +106,10 @@ class ClientThread:
             named.join(limit_s)
 
     def disown(self) -> None:
-        """Forget the thread in a forked child, and unwind its greenlet. Raise `LeftBehind` if that is the caller."""
+        """Discard the thread in a forked child, and kill its greenlet.
+
+        Raise `LeftBehind` if called from that greenlet.
+        """
         greenlet = self._greenlet
         self._reset()
         if greenlet is None:

@@ -1,11 +1,11 @@
-"""TLS for both clients: settings, connecting, and explanations of errors.
+"""TLS support for `Client` and `AsyncClient`: settings, connection setup and readable error messages.
 
-The version is at least 1.2. The agent's certificate is always verified, including its name. The rules are the
-same with every version of Python: an intermediate authority can be trusted without its root, and an authority needs no
-extensions beyond those that `openssl req -x509` writes.
+Clients require TLS 1.2 or later, and always verify the agent's certificate and host name. Verification works the same
+on every Python version: an intermediate CA can be trusted without its root, and a CA needs no extensions beyond those
+that `openssl req -x509` writes.
 
-With TLS 1.3, an agent refuses a client's certificate only after the handshake. So until the first data has arrived, the
-end of the connection is reported as a failure to connect. Errors name the flag or setting that solves the problem.
+With TLS 1.3, an agent rejects a client's certificate only after the handshake. So a connection that closes before any
+data arrives is reported as a failure to connect. Errors name the flag or setting that solves the problem.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Tls:
     key: str = ""
     """File with the client's private key; empty if the key is in `cert`."""
     server_name: str = ""
-    """Host name or IP address that the agent's certificate must have; empty: the host of the address."""
+    """The name or IP address expected in the agent's certificate. Defaults to the host being connected to."""
 
 
 TlsSettings: TypeAlias = Tls | ssl.SSLContext
@@ -112,7 +112,7 @@ def _explain_file(what: str, path: str, error: OSError) -> str:
 
 
 def prepare(address: str, tls: Tls | ssl.SSLContext) -> tuple[ssl.SSLContext, str]:
-    """Return the SSL context, and the name that the agent's certificate must have. Raise `ConnectError`."""
+    """Return the SSL context and the expected server name. Raise `ConnectError` if the settings are invalid."""
     try:
         given = tls.server_name if isinstance(tls, Tls) else ""
         name = given or split_host_port(address.removeprefix(TLS_SCHEME))[0] or "localhost"
@@ -135,7 +135,7 @@ def dial_socket(address: str) -> socket.socket:
 
 
 def connect(address: str, tls: Tls | ssl.SSLContext) -> ssl.SSLSocket:
-    """Connect with TLS. Raise `ConnectError`."""
+    """Connect with TLS. Raise `ConnectError` on failure."""
     context, name = prepare(address, tls)
     connection = dial_socket(address)
     try:
@@ -165,7 +165,7 @@ def _is_unexpected_end(error: ssl.SSLError) -> bool:
 
 
 def explain_end(error: Exception | None, address: str, *, has_received: bool) -> ClientError:
-    """Return the error for the end of a connection. `has_received` says whether the agent has sent any data."""
+    """Return the exception to raise when a TLS connection closes. `has_received` says whether any data arrived."""
     # Reasons from the agent are alerts; the others are from this side.
     text = _find_alert(error) if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or "") else ""
     if not text and not has_received:

@@ -1,8 +1,9 @@
 """Keeps a copy of the key-value entries under a prefix, for `watch_values` and `mirror_values`.
 
-On each connection the link subscribes, and the agent sends all current entries. The stream neither marks the last of
-them, nor reports keys that were deleted while the link was disconnected. So the link also calls `list_values`. That
-call fails while the agent's store may be incomplete, so a new agent never makes a key look deleted.
+A background thread subscribes each time it connects, and the agent streams all current entries. The stream does not
+show when this initial set is complete, or which keys were deleted while the client was disconnected. So the thread also
+calls `list_values`. That call fails while the agent's store may be incomplete, so a new agent never makes a key look
+deleted.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from serfmp.client.protocol import Subscription
 from serfmp.client.value_results import ValueEntry
 
 LIST_PAUSE_S: Final = 0.1
-"""Seconds between `list_values` requests while the copy is not yet in sync."""
+"""Seconds between `list_values` requests until the client's key-value cache is in sync."""
 
 NOT_LISTED: Final = "the agent has not sent its values yet"
 
@@ -31,22 +32,26 @@ class ValueLink(Link):
             raise ArgumentError(f"the prefix must be a string, not {type(prefix).__name__}")
         self.prefix = prefix
         self.entries: Mapping[str, ValueEntry] = {}
-        """The existing entries by key. The thread replaces the whole mapping, so readers need no lock."""
+        """The cached key-value entries. Updates replace the whole mapping, so readers need no lock."""
         self.unconfirmed: set[str] = set()
         """Keys seen on earlier connections that the agent has not yet sent on this one."""
         self.doubt = NOT_LISTED
-        """Why `entries` may be incomplete even while connected; empty once it matches `list_values`."""
+        """Why `entries` may be incomplete even while connected; empty once fully synced."""
         self._items: Subscription[ValueEntry] | None = None
         self._listing: Call[tuple[ValueEntry, ...]] | None = None
         super().__init__(connect, subject)
 
     @property
     def needs_list(self) -> bool:
-        """Whether the copy still has to be compared with the result of `list_values`."""
+        """Whether the cached entries must still be reconciled with the agent's full key list."""
         return bool(self.doubt)
 
     def publish(self, changes: Sequence[ValueEntry]) -> None:
-        """Deliver changes to the program. This runs before `entries` is updated, so a fork in between loses none."""
+        """Deliver key-value changes to the program.
+
+        This must run before `entries` is updated. Otherwise, a child forked between the two steps would skip the
+        changes as already delivered.
+        """
 
     def begin(self, client: LinkClient) -> None:
         """Subscribe to the key prefix, and apply the entries received so far."""
@@ -55,7 +60,7 @@ class ValueLink(Link):
         self.receive(client)
 
     def receive(self, client: LinkClient) -> None:
-        """Apply the received entries and, if needed, compare the copy with the result of `list_values`."""
+        """Apply received key-value changes. After connecting, also reconcile the cache with the agent's key list."""
         if self.needs_list and self._listing is None:
             self._listing = calls.list_values(self.prefix)
             client.send(self._listing)  # a new agent answers after up to 30 s, and sends items meanwhile

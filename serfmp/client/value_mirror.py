@@ -21,9 +21,9 @@ class MirrorLink(ValueLink):
 
     def __init__(self, connect: Connect, prefix: str) -> None:
         self.values: dict[str, bytes] = {}
-        """The values by key. The thread replaces the whole dict, so readers need no lock."""
+        """The values by key. Updates replace the whole dict, so readers need no lock."""
         self.was_complete = False
-        """Whether the mirror has ever fully synced with an agent whose view was current."""
+        """Whether the mirror has ever fully synced with an up-to-date agent."""
         super().__init__(connect, prefix, f"value mirror for {prefix}*")
 
     def begin(self, client: LinkClient) -> None:
@@ -115,9 +115,11 @@ class BaseValueMirror(StateWatch[MirrorLink], Mapping[str, bytes]):
 
 
 class ValueMirror(BaseValueMirror, BlockingStateWatch[MirrorLink]):
-    """A thread-safe, read-only mapping of full keys to bytes. Leaving its `with` block stops the background updates.
+    """A thread-safe, read-only mapping of the key-value entries under a prefix, returned by `Client.mirror_values`.
 
-    While the agent is down, it serves the last known values, and `doubt` says so. Before the first full sync, iteration
-    raises `UnsureError`, and so does looking up a missing key, even with `get` or `in`. A key outside the prefix raises
-    `ArgumentError`.
+    Keys include the prefix, and values are bytes. Leaving the `with` block stops the background updates. While the
+    agent is down, the mirror serves the last known values, and `doubt` explains why they may be stale.
+
+    Before the first full sync, iteration raises `UnsureError`, and so does looking up a missing key, even with `get` or
+    `in`. A key outside the prefix raises `ArgumentError`.
     """

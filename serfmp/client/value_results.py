@@ -27,7 +27,7 @@ class ValueWrite:
     Failed members are included if the agent may be partitioned.
     """
     members: tuple[MemberValue, ...] = ()
-    """The state on each member. Empty without `wait_s`, and from an agent of version 0.2.0."""
+    """The write's state on each member. Requires `wait_s` and an agent newer than 0.2.0; otherwise empty."""
 
 
 def _make_members(answer: rpc.ValueWrite | rpc.ValueStatus) -> tuple[MemberValue, ...]:

@@ -21,11 +21,11 @@ from serfmp.client.value_results import ValueEntry
 from serfmp.client.waiting import deadline_after
 
 BACKLOG: Final = 256
-"""Maximum unread changes, in addition to one per key. Above this limit, only each key's latest change is kept."""
+"""Number of extra unread changes that a watch queues before dropping all but the latest for each key."""
 
 
 class QueueLink(ValueLink):
-    """Queues the changes until the program reads them."""
+    """Queues key-value changes until the program reads them."""
 
     def __init__(self, connect: Connect, prefix: str) -> None:
         self.queue: deque[ValueEntry] = deque()
@@ -37,7 +37,7 @@ class QueueLink(ValueLink):
 
     @property
     def needs_list(self) -> bool:
-        """Whether a key may have been deleted while disconnected. A watch needs `list_values` only to detect that."""
+        """Whether `list_values` is needed to find keys that were deleted while the client was disconnected."""
         return bool(self.unconfirmed)
 
     def publish(self, changes: Sequence[ValueEntry]) -> None:
@@ -88,7 +88,7 @@ class BaseValueWatch(BaseWatch[QueueLink]):
 
     @property
     def lost(self) -> ClientError | None:
-        """The error that a read would raise, as when the client is closed or the agent rejects it; otherwise None."""
+        """The error that the next read would raise, for example because the client is closed, or None."""
         try:
             self._check()
         except ClientError as error:
@@ -97,7 +97,10 @@ class BaseValueWatch(BaseWatch[QueueLink]):
 
     @property
     def on_change(self) -> Callable[[], None] | None:
-        """Called instead of logging when the connection error changes or clears. Runs in the watch's thread."""
+        """A callback for when the connection error changes or clears.
+
+        Replaces logging, and runs in the watch's thread.
+        """
         return self._link.on_change
 
     @on_change.setter
@@ -142,10 +145,10 @@ class ValueWatch(BaseValueWatch, BlockingWatch[QueueLink]):
 
     _client: serfmp.client.Client
     _echo: Any = None
-    """A duplicate subscription on the client's own connection, so that each change makes `Client.fileno` readable."""
+    """A second subscription to the watched prefix, which exists only to make `Client.fileno` readable on changes."""
 
     def begin_reading(self) -> None:
-        """If the program uses `Client.fileno`, wait until the changes that made it readable are queued. Internal."""
+        """After `select` reports `Client.fileno` as readable, wait for the changes to reach this watch. Internal."""
         if not self._client.is_selected or self._ended:
             return
         with suppress(ClientError):  # the link reports it
@@ -168,7 +171,7 @@ class ValueWatch(BaseValueWatch, BlockingWatch[QueueLink]):
     def next_value(self, limit_s: float | None) -> ValueEntry | None:
         """Return the next entry, or None after `limit_s` seconds or if the watch is closed.
 
-        The watch waits through agent restarts. Raise `ClientError` if the client is closed, or the agent rejects it.
+        The watch survives agent restarts. Raise `ClientError` if the client is closed, or the agent rejects the watch.
         """
         until = deadline_after(limit_s)
         self.begin_reading()

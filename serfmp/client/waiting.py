@@ -1,4 +1,4 @@
-"""Ways to wait that survive an exception from a signal handler, such as `KeyboardInterrupt`, after any instruction.
+"""Synchronization primitives that are safe against `KeyboardInterrupt` and other exceptions from signal handlers.
 
 The classes of `threading` are written in Python, and such an exception can leave their locks held. This module uses
 only the C locks of `_thread`, so signal handlers and finalizers may call it at any time.
@@ -81,7 +81,7 @@ class Waker:
                 raise_if_from_handler(error)
 
     def wait(self, descriptors: Sequence[int], limit_s: float | None) -> None:
-        """Wait until one of the descriptors is readable, until `wake`, or for `limit_s` seconds."""
+        """Block until a descriptor is readable, `wake` is called, or `limit_s` seconds pass."""
         wait_readable([self._reader.fileno(), *descriptors], math.inf if limit_s is None else limit_s)
         with suppress(OSError):
             self._reader.recv(4096)
@@ -93,7 +93,7 @@ class Waker:
             self._writer.close()
 
     def disown(self) -> None:
-        """Close the sockets in a forked child, where the lock may belong to a thread that does not exist."""
+        """Close the sockets in a forked child. Replace `_lock` first, as a parent thread may have held it."""
         self._lock = _thread.RLock()
         self.close()
 
@@ -111,7 +111,7 @@ def wait_readable(descriptors: Sequence[int], limit_s: float) -> bool:
 
 
 def raise_if_from_handler(error: Exception) -> None:
-    """Re-raise `error` if it came from a signal handler rather than a socket. Many handlers raise `TimeoutError`."""
+    """Re-raise `error` if a signal handler, not a socket, raised it. SIGALRM handlers often raise `TimeoutError`."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next

@@ -52,9 +52,10 @@ _KINDS: Final = {"alive": "member-join", "left": "member-leave", "failed": "memb
 
 
 class Change(NamedTuple):
-    """A member before and after a change. `before` is None for a new member, `after` for one that was removed.
+    """A member's state before and after a change.
 
-    They are equal if only the member's service record changed. The record can arrive after the tags.
+    `before` is None for a new member, and `after` is None for a removed member. They are equal if only the member's
+    service details changed, which can arrive later than its tags.
     """
 
     before: Member | None
@@ -68,7 +69,7 @@ class Change(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """The name of the event that such a change causes, such as `member-join`."""
+        """The event name for this change, such as `member-join`."""
         if self.after is None:
             return "member-reap"
         if self.before is not None and self.before.status == self.after.status:
@@ -104,7 +105,7 @@ class MemberWatch:
 
     @property
     def is_connected(self) -> bool:
-        """Whether there is a connection."""
+        """Whether the watch is connected to the agent."""
         return self._client is not None
 
     def close(self) -> None:
@@ -114,7 +115,7 @@ class MemberWatch:
             self._client = None
 
     def connect(self) -> None:
-        """Connect now. Raise `ClientError`."""
+        """Connect and subscribe to member events. Raise `ClientError` on failure."""
         client = self._connect()
         client.reconnect = False  # after a gap all members must be read again, so this class has to notice it
         client.keep_to_one_thread()
@@ -165,7 +166,7 @@ class MemberWatch:
             raise
 
     def refresh(self, *, everything: bool = False) -> list[Change]:
-        """Reread the changed members, or all members. Return the changes, sorted by name. Raise `ClientError`."""
+        """Update the member list, and return the changes sorted by name. Raise `ClientError` if the request fails."""
         names, self._changed = self._changed, set()
         if everything or self._read_all or len(names) > NAMES_PER_READ or not all(map(str.isprintable, names)):
             found = self.ask(lambda client: client.do(members_with_records()))
@@ -246,7 +247,7 @@ class MemberWatch:
         return self.ask(estimate)
 
     def agent_name(self) -> str:
-        """Return the name of the agent. Raise `ClientError`."""
+        """Return the agent's name. Raise `ClientError` if the request fails."""
         return self.ask(lambda client: client.stats()).get("agent", {}).get("name", "")
 
     def _apply(self, names: Iterable[str], found: Iterable[tuple[Member, bytes]]) -> list[Change]:
