@@ -31,7 +31,7 @@ _NEEDS: Final[Mapping[str, tuple[bool, str | tuple[str, ...], str]]] = {
     "start_method": (CAN_FORK, "fork", "safe fork; remove the setting, or set it to exec"),
     "syslog_socket": (HAS_UNIX_SOCKETS, _ANY, "syslog; set log_file instead"),
 }
-"""By setting: whether the system has the feature, the value prefixes that need it, and the end of the error message."""
+"""Maps each platform-dependent setting to `(is supported, affected value prefixes, error message suffix)`."""
 
 
 def validate_system(given: Mapping[str, Body]) -> None:
@@ -44,7 +44,7 @@ def validate_system(given: Mapping[str, Body]) -> None:
 
 
 def validate_limits(specs: Iterable[HandlerSpec]) -> None:
-    """Raise `UserError` if a handler or check needs a limit, task, owner, mode or `tls_ca` that is unusable here."""
+    """Raise `UserError` if a handler or check uses an option that cannot work on this host."""
     for spec in specs:
         if spec.run.limits != NO_LIMITS:
             for key, value in structs.asdict(spec.run.limits).items():

@@ -22,7 +22,7 @@ _HOST: Final = re.compile(r"([\w-]{1,63}\.)*[\w-]{0,63}|[0-9A-Fa-f:.]*:[0-9A-Fa-
 """Matches a possible host name, an IP address, or the empty string."""
 
 _FIRST_USER_PORT: Final = 1024
-"""Lowest number at the end of an unbracketed IPv6 address that is more likely a port than part of the address."""
+"""If an unbracketed IPv6 address ends in a number at least this large, that number is probably a port."""
 
 
 def require_dns() -> None:
@@ -32,13 +32,13 @@ def require_dns() -> None:
 
 
 def look_up(host: str, port: int) -> list[str]:
-    """Return the addresses that the host's resolver gives for a name. Raise OSError or UnicodeError."""
+    """Resolve a host name to IP addresses. Raise OSError or UnicodeError if the lookup fails."""
     found = socket.getaddrinfo(for_lookup(host), port, type=socket.SOCK_STREAM)
     return list(dict.fromkeys(str(entry[4][0]) for entry in found))
 
 
 def resolve_all(host: str) -> list[str]:
-    """Return the IP addresses of a host, IPv4 before IPv6. Raise `UserError`. May block for a long time."""
+    """Resolve a host to IP addresses, IPv4 first. Raise `UserError` on failure. May block for a long time."""
     try:
         found = socket.getaddrinfo(for_lookup(host), None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
@@ -93,7 +93,7 @@ def _describe_ambiguous(text: str) -> str:
 
 
 def parse_address(key: str, text: str, default_port: int) -> tuple[str, int]:
-    """Return the IP address and port of `host[:port]` in the setting `key`. Raise `SettingError`."""
+    """Resolve `host[:port]` to an IP address and port. Raise `SettingError` for `key` if invalid."""
     reject_ambiguous(key, text, default_port)
     with setting_errors(key, f"Invalid {key.removesuffix('_addr')} address: "):
         try:
@@ -132,7 +132,7 @@ def _is_broadcast(host: str) -> bool:
 
 
 def is_exposed(address: str) -> bool:
-    """Return whether other hosts can reach this address of the RPC server."""
+    """Return whether this RPC address is a non-loopback TCP address, which other hosts may be able to reach."""
     if address.startswith("unix:"):
         return False
     try:
@@ -143,7 +143,7 @@ def is_exposed(address: str) -> bool:
 
 
 def metrics_address(text: str) -> str:
-    """Return `host:port` or `unix:/path`, with the host resolved. Raise `SettingError`."""
+    """Return `host:port` or `unix:/path`, with the host resolved. Raise `SettingError` if `text` is invalid."""
     path = text.removeprefix("unix:")
     if not text or path.startswith("/"):
         return f"unix:{path}" if text else ""
@@ -154,10 +154,10 @@ def metrics_address(text: str) -> str:
 
 
 def sink_address(text: str, server: str) -> str:
-    """Return the `host:port` of a statsd or statsite server. Raise `SettingError`.
+    """Return the `host:port` of a statsd or statsite server. Raise `SettingError` if `text` is malformed.
 
-    A name is not resolved here, because the agent must start without the server. An empty host means the local host, as
-    in Serf.
+    A name is not resolved here, so the agent can start while the server is unavailable. An empty host means the local
+    host, as in Serf.
     """
     if not text:
         return ""

@@ -1,7 +1,7 @@
 """Validates the given settings, and builds an agent's configuration from them.
 
-Call `build_config`, then `read_secondary_files`, then `validate_config`. Errors are found in the order of Serf's start
-(docs/internals/protocol/agent.md, Start-up order) and have its wording where Serf has the setting.
+Call `build_config`, then `read_secondary_files`, then `validate_config`. For settings shared with Serf, errors match
+Serf's wording and order (docs/internals/protocol/agent.md, Start-up order).
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ PACKET_OVERHEAD: Final = 39
 
 
 def build_config(given: Mapping[str, Body], warn: Warn, *, accepts_expired: bool = False) -> AgentConfig:
-    """Build the configuration from `given`, which maps setting keys to values. Raise `UserError`.
+    """Build the configuration from `given`, which maps setting keys to values. Raise `UserError` for invalid settings.
 
     `accepts_expired`: see `read_certificates`.
     """
@@ -153,7 +153,10 @@ def _warn_of_impossible_seeds(config: AgentConfig, warn: Warn) -> None:
 
 
 def _drop_credentials(seeds: tuple[str, ...]) -> tuple[str, ...]:
-    """Redact Consul's cloud auto-join syntax. Treated as a host name, it would leak to the log, DNS and members."""
+    """Replace Consul cloud auto-join seeds (`provider=...`) with a placeholder.
+
+    Such seeds can contain credentials, which would leak to the log, DNS and other members if treated as host names.
+    """
     if not _has_cloud_syntax(seeds):
         return seeds
     # An environment variable is split at spaces, so each word may be a seed.
@@ -173,7 +176,7 @@ def group_id(name: str) -> int:
 
 
 def _warn_of_open_rpc(config: AgentConfig, warn: Warn) -> None:
-    """Warn if RPC needs no token, but other hosts can reach it or the operator may believe that it is protected."""
+    """Warn if unauthenticated RPC is exposed to other hosts, or if tokens are set that do not protect it."""
     if addresses.is_exposed(config.rpc_addr) and not (config.control_socket and list_tokens(config, "read_token")):
         warn(
             f"==> Warning: other hosts can reach the RPC server on '{config.rpc_addr}' and "
@@ -257,7 +260,7 @@ def _read_certificates(config: AgentConfig, warn: Warn, *, accepts_expired: bool
 
 
 def _validate_range(setting: Setting, value: Body) -> None:
-    """Raise `SettingError` if the value is not among the choices or outside the range of its setting."""
+    """Raise `SettingError` unless the value satisfies the setting's choices and range."""
     name = setting.key.replace("_", " ")
     if setting.choices and value not in setting.choices:
         error = setting.error or f"Invalid {name}: {{}}. Valid {name}s are: [{' '.join(setting.choices)}]"
@@ -290,7 +293,10 @@ def _gossip_addresses(config: AgentConfig, warn: Warn) -> dict[str, Body]:
 
 
 def read_secondary_files(config: AgentConfig, warn: Warn = lambda _text: None) -> AgentConfig:
-    """Return the configuration with the tags of the tags file and the keys of the keyring file. Raise `UserError`."""
+    """Return `config` with the tags and keyring files loaded.
+
+    Raise `UserError` for bad files or conflicting settings.
+    """
     if config.tags_file:
         if config.tags:
             raise SettingError("tags_file", "Tags config not allowed while using tag files")

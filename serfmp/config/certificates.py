@@ -63,7 +63,7 @@ class Certificates(NamedTuple):
 def read_certificates(
     cert: str, key: str, ca: str, warn: Callable[[str], None], *, accepts_expired: bool = False
 ) -> Certificates:
-    """Read and validate the certificate, key and CA files. Raise `SettingError`. `warn` is called with warnings.
+    """Read the certificate, key and CA files. Raise `SettingError` if any is unreadable or invalid.
 
     With `accepts_expired`, a certificate that has expired, or is not valid yet, is only a warning.
     """
@@ -127,7 +127,7 @@ def read_expiry(pem: bytes) -> datetime:
 
 
 def days_left(path: str) -> int:
-    """Return the days until a certificate expires; negative once expired. Raise `SettingError`."""
+    """Return the days until a certificate expires; negative once expired. Raise `SettingError` if it is unreadable."""
     return (_certificates(CERT_KEY, path)[0].not_valid_after_utc - datetime.now(UTC)).days
 
 

@@ -8,7 +8,10 @@ from serfmp.errors import CausedError, RootCause, UserError, system_error_text
 
 
 def client_context(authorities: str, *, verifies: bool) -> ssl.SSLContext:
-    """Return a context that trusts the CA file `authorities`, or the system's CAs if it is empty. Raise `UserError`."""
+    """Return a TLS context trusting the CA file `authorities` ("" for the system's CAs).
+
+    Raise `UserError` if the file is unusable. Without `verifies`, the file is ignored and any certificate is accepted.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # Python offers fewer ciphers than OpenSSL, and would fail older services that all their clients can use.
     context.set_ciphers("DEFAULT")

@@ -1,7 +1,8 @@
 """Turns the keys `service`, `services`, `check` and `checks` of Consul's JSON files into our `services`.
 
 An entry is in Consul's form if it has a key that only Consul knows, such as `interval`, and none that only we know,
-such as `every`. All other entries stay as they are, so that a mistake in our form is reported in our terms.
+such as `every`. `has_consul_form` and `gather_services` recognize a few more signs. Other entries stay as they are, so
+that a mistake in our form is reported in our terms.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _OWN_CHECK_KEYS: Final = frozenset(
 def gather_services(content: Fields, lines: dict[str, int], warn: Callable[[str], None]) -> Fields:
     """Return a file's content with all services converted to our form under `services`. Update `lines` to match.
 
-    Raise `UserError` with the mistakes in Consul's form, each with its place and line.
+    Raise `UserError` listing every invalid Consul-style definition, with its key and line number.
     """
     found = {key.lower(): value for key, value in content.items() if key.lower() in _FILE_KEYS}
     services = list(list_entries(found, "service"))

@@ -19,9 +19,12 @@ class Setting(Struct, frozen=True):
     """The declaration of one setting: its key, flag, help text and valid values."""
 
     help: str
-    """Help of the flag, and description in docs/reference/configuration.md."""
+    """The text for the flag's help and for docs/reference/configuration.md."""
     flag: str = ""
-    """Name of the flag without its dash. A flag for a boolean that is true by default sets it to false."""
+    """The name of the command-line flag, without its dash.
+
+    If the setting defaults to true, the flag turns the setting off, like `disable-compression`.
+    """
     value: str = ""
     """Placeholder for the flag's value in the help. If empty, the default value is shown."""
     unit: str = ""
@@ -40,7 +43,7 @@ class Setting(Struct, frozen=True):
     in_serf: bool = True
     """Whether Serf has the key, too."""
     key: str = ""
-    """Key in configuration files. Empty: the name of the field."""
+    """The key in configuration files, by default the field's name."""
     field: str = ""
     """Name of the `AgentConfig` field. Like the type and the default, it is filled in when `SETTINGS` is built."""
     type: "builtins.type" = str

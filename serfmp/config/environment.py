@@ -1,11 +1,11 @@
 """Reads settings from environment variables: `SERFMP_` and the key in upper case, such as `SERFMP_RETRY_JOIN`.
 
-Names and forms follow from `SETTINGS`. An empty variable counts as not set, because Compose passes one for each
-`${NAME}` that has no value. Space around a value is dropped: secrets often end with a line break.
+`SETTINGS` defines the keys and value types. An empty variable counts as not set, because Docker Compose turns an
+undefined `${NAME}` into an empty string. Space around a value is dropped: secrets often end with a line break.
 
-A secret can also be read from the file given in the same variable with the suffix `_FILE`. If a matching setting
-exists, such as `rpc_auth_file`, the `_FILE` variable sets it. Errors and warnings never show a secret, or a path that
-may be a misplaced secret.
+To read a secret from a file, append `_FILE` to the variable's name and give the path. Some of these variables are
+settings themselves: `SERFMP_RPC_AUTH_FILE` sets `rpc_auth_file`. Messages never show a secret. Nor do they show a
+secret file's path if it does not exist: it could be a secret pasted by mistake.
 
 Not every name with the prefix is a setting. serfmp has some variables for other purposes, and Kubernetes and Docker
 create variables for each service or link whose name begins with `serfmp`.
@@ -52,7 +52,10 @@ _SECRET_PATHS: Final = {f"{variable_of(key)}_FILE" for key in _SECRETS} | {"SERF
 """Variables that name a file with a secret."""
 
 _PRIVATE: Final = _SECRET_PATHS | {variable_of(key) for key in (*_SECRETS, "services")}
-"""Variables that the agent's child processes must not inherit. `services` may have passwords in check headers."""
+"""Variables that may hold secrets, and so are hidden from child processes.
+
+`services` is included because the headers of its health checks may contain passwords.
+"""
 
 _OTHER_PURPOSES: Final = frozenset(
     {
@@ -74,7 +77,10 @@ _SYNONYMS: Final = {
     "PORT": "bind",
     "SEEDS": "retry_join",
 }
-"""The setting to suggest where fuzzy matching misleads: `READ_TOKEN` for `RPC_TOKEN` would leave RPC open."""
+"""The setting to suggest for common wrong names.
+
+Fuzzy matching would correct `RPC_TOKEN` to `READ_TOKEN`, which leaves RPC unprotected.
+"""
 
 _BOOLEANS: Final = {
     **dict.fromkeys(("true", "t", "1", "yes", "on"), True),
@@ -107,7 +113,7 @@ def find_variables(environment: Mapping[str, str], warn: Warn) -> dict[str, str]
 
 
 def _find_automatic(variables: Mapping[str, str]) -> set[str]:
-    """Return the names that Kubernetes has created for services, and Docker for links.
+    """Return the names of variables injected by Kubernetes services or Docker links.
 
     They are recognized by value: `SERFMP_PORT=tcp://10.0.0.1:7946` is included, and `SERFMP_PORT=7946` is not.
     """
@@ -123,7 +129,10 @@ def _find_automatic(variables: Mapping[str, str]) -> set[str]:
 
 
 def _advise(name: str) -> str | None:
-    """Return the hint to append to the warning about an unknown variable, or None if it is not meant for serfmp."""
+    """Return a hint, such as "did you mean", for an unknown variable.
+
+    Return "" if there is no hint, and None if the variable is unrelated to serfmp.
+    """
     prefix, _, rest = name.upper().replace("-", "_").replace(".", "_").partition("_")
     spellings = {variable_of(s.flag.replace("-", "_")): variable_of(s.key) for s in SETTINGS.values() if s.flag}
     spellings |= {known: known for known in VARIABLES}
@@ -146,7 +155,10 @@ def _advise(name: str) -> str | None:
 
 
 def read_variable(name: str, text: str, given: Collection[str], warn: Warn) -> Json:
-    """Parse a variable's value as `files.decode` would. `given` lists the variables that are set. Raise `UserError`."""
+    """Convert the text of the environment variable `name` to its setting's value. Raise `UserError` if invalid.
+
+    `given` names all variables that are set, so that a secret set both directly and through `_FILE` is rejected.
+    """
     setting = VARIABLES[name]
 
     def warn_here(warning: str) -> None:
@@ -173,7 +185,7 @@ def read_variable(name: str, text: str, given: Collection[str], warn: Warn) -> J
 
 
 def read_key(environment: Mapping[str, str]) -> str:
-    """Return the gossip key from the environment, or "" if none is set. Raise `UserError`."""
+    """Return the gossip key from the environment, or "" if unset. Raise `UserError` if it cannot be read."""
     ignored: list[str] = []
     variables = find_variables(environment, ignored.append)
     for name, text in variables.items():

@@ -33,17 +33,20 @@ if TYPE_CHECKING:
 
 DNS_PORT: Final = 8600
 HTTP_PORT: Final = 8500
-"""Default ports. They match Consul's, which many clients use by default."""
+"""Default HTTP port. Like `DNS_PORT`, it matches Consul's, which many clients assume."""
 
 DOMAIN_LENGTH: Final = 100
-"""Maximum bytes of `dns_domain`. A name has at most 253, and two labels of 63 may precede the domain."""
+"""Maximum length of `dns_domain` in bytes.
+
+A full DNS name is limited to 253 bytes, and must fit two 63-byte labels before the domain.
+"""
 
 _LABEL: Final = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _DNS_WORDS: Final = ("service", "near", "node", "addr")
 
 
 def build_features(config: AgentConfig) -> dict[str, Body]:
-    """Validate the feature settings, and return the `AgentConfig` fields derived from them. Raise `SettingError`."""
+    """Return the `AgentConfig` fields derived from the feature settings. Raise `SettingError` for invalid settings."""
     services: tuple[ServiceSpec, ...] = ()
     heartbeat_services: tuple[Registration, ...] = ()
     if config.service_entries:
@@ -99,7 +102,7 @@ def validate_value_handlers(config: AgentConfig) -> None:
 
 
 def python_calls(config: AgentConfig) -> list[PythonCall]:
-    """Return the actions of the handlers and checks that are Python functions."""
+    """Return the `PythonCall` of every Python handler and Python health check."""
     specs = [*config.handlers, *(check.handler for service in config.services for check in service.checks)]
     return [spec.action for spec in specs if isinstance(spec.action, PythonCall)]
 
@@ -153,7 +156,7 @@ def _http_address(config: AgentConfig) -> str:
 
 
 def _state_dir(config: AgentConfig) -> str:
-    """Return the absolute path of the state directory, or "" if the agent needs none."""
+    """Return the absolute path of the state directory, or "" if none is configured or needed."""
     path, node = config.state_dir, config.node
     needs_files = config.orchestration or config.registration
     if not path and (needs_files or config.service_entries or config.dns_addr or config.http_addr):

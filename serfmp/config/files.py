@@ -1,10 +1,11 @@
 """Reads configuration files: JSON as in Serf, or TOML. JSON files may contain Consul service definitions.
 
-A file whose name ends neither in `.json` nor in `.toml` is TOML if it begins like TOML. Ansible and Puppet validate
-temporary files with such names.
+If a file has neither a `.json` nor a `.toml` extension, its format is detected from its content. This lets Ansible and
+Puppet validate their temporary files, which lack the extension.
 
 Keys are matched ignoring letter case. Unknown keys and wrong values are errors, reported together for each file, with
-line numbers in multi-line files. A key with the value `null` counts as missing. The wording is that of Serf.
+line numbers in multi-line files. A key with the value `null` counts as missing. Error messages use the same wording as
+Serf's.
 
 Mistakes that Serf tolerates, such as a key given twice or a fraction for a whole number, are warnings.
 """
@@ -54,7 +55,10 @@ _OTHER_KEYS: Final = {
     "domain": "dns_domain",
     "node_meta": "tags",
 }
-"""Our key to suggest for a flag name or a Consul key. Flags that negate their setting are excluded."""
+"""Maps flag names and Consul keys to the configuration key to suggest instead.
+
+Flags such as `-disable-compression` are omitted, because their keys mean the opposite.
+"""
 
 _MAY_HAVE_NUL: Final = frozenset({"label", "rpc_auth", "tags"})
 """Settings that may contain NUL, because they are only sent or compared.
@@ -63,7 +67,7 @@ The OS rejects it in paths, names and commands.
 """
 
 _BROKEN_PATH: Final = re.compile(r"""(?:^|[ "'=])[A-Za-z]:[\b\t\n\f\r]\w""")
-"""Matches a path of Windows that was written with single backslashes, such as `C:\\temp`, which then contains a tab."""
+"""Matches a Windows path corrupted by unescaped backslashes: `C:\\temp`, for example, ends up containing a tab."""
 
 _GO_TYPES: Final[Mapping[type, str]] = {
     bool: "bool",
@@ -89,7 +93,10 @@ def _ignore(_warning: str) -> None:
 
 
 def find_files(path: str, warn: Callable[[str], None] = _ignore) -> list[str]:
-    """Return the file itself, or the `.json` and `.toml` files of a directory in byte order. Raise `UserError`."""
+    """List a directory's `.json` and `.toml` files, sorted by name. For a file, return `[path]`.
+
+    Raise `UserError` if listing fails.
+    """
     place = Path(path)
     files = []
     try:
@@ -117,7 +124,7 @@ def _is_converted(path: Path) -> bool:
 def read_file(
     path: str, warn: Callable[[str], None] = _ignore, timeout: float | None = None
 ) -> tuple[dict[str, Json], dict[str, int]]:
-    """Return a file's values and line numbers, by key. Raise `FileError` for invalid entries, otherwise `UserError`.
+    """Return a file's values and line numbers, by key. Raise `UserError` on failure (`FileError` for invalid entries).
 
     Line numbers are omitted for a one-line file. `warn` gets warnings that begin with the path. `timeout` is passed to
     `read_bytes`.
@@ -167,7 +174,7 @@ def _is_toml(path: str, text: str) -> bool:
 
 
 def _anchor_template(handler: Json, directory: Path) -> None:
-    """Resolve a `render` handler's relative paths against `directory`, unless its template exists as given."""
+    """Resolve a `render` handler's paths against `directory` if the working directory lacks the template."""
     match handler:
         case {"render": {"source": str(source), "destination": str(destination)} as render, **others} if isinstance(
             render, dict
@@ -211,13 +218,16 @@ def _toml_cause(text: str, error: str) -> str:
 
 
 def is_hcl(text: str, path: str) -> bool:
-    """Return whether a file that is neither JSON nor TOML is probably HCL, the other language of Consul's files."""
+    """Return whether a file looks like HashiCorp Configuration Language (HCL), which Consul accepts."""
     has_block = re.search(r"(?m)^[ \t]*(?:service|check)s?[ \t=]*\{", text) is not None
     return not text.lstrip().startswith("{") and (has_block or path.lower().endswith(".hcl"))
 
 
 def _parse_json(text: str, path: str, warn: Callable[[str], None]) -> tuple[Json, dict[str, int]]:
-    """Return the parsed JSON, and the line number of each key or entry, such as `tags.role` and `start_join.0`."""
+    """Return the parsed JSON, and line numbers for its top two levels, such as `tags`, `tags.role` and `start_join.0`.
+
+    There are no line numbers if the text has only one line or is not a JSON object.
+    """
     if not text.strip():
         raise CausedError("EOF", RootCause.MISSING)
     try:
@@ -328,7 +338,7 @@ def line_of(key: str, lines: Mapping[str, int]) -> int | None:
 
 
 def _place(error: str, key: str, lines: Mapping[str, int]) -> str:
-    """Return ` (line N)` for the entry that starts the error message, such as `tags[role]`, or else for `key`."""
+    """Return ` (line N)` for the entry named in `error`, such as `tags[role]`. Fall back to the line of `key`."""
     entry = error.lstrip("'").partition("]")[0].replace("[", ".").lower()
     return _in_line(lines.get(entry, line_of(key, lines)))
 
@@ -355,7 +365,10 @@ def _entries(content: Mapping[str, Json], errors: list[str]) -> Iterator[tuple[s
 
 
 def _converted(key: str, value: Json, errors: list[str]) -> Json:
-    """Return the value in the type of its setting, durations as text. Add errors in Serf's words to `errors`."""
+    """Convert a value to its setting's type, leaving durations as strings.
+
+    Append Serf-compatible messages to `errors`.
+    """
     kind = SETTINGS[key].type
     if kind is int and isinstance(value, float):
         if math.isfinite(value):

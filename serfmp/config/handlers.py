@@ -7,8 +7,9 @@ The string form is Serf's:
     filter  = "*" | KIND | "user" | "query" | "user:" name | "query:" name | "value" | "value:" prefix
             | "rollout:" name | "service-change" | "service-change:" name
 
-Nothing is trimmed, and names match exactly. The script runs once for each matching filter: `user,*=x` runs `x` twice.
-The `value`, `rollout` and `service-change` filters are additions to Serf's grammar, and `*` does not match them.
+Nothing is trimmed, and names match exactly. The script runs once for each matching filter: `user,*=x` runs `x` twice. A
+key-value change runs it only once. The `value`, `rollout` and `service-change` filters are additions to Serf's grammar,
+and `*` does not match them.
 
 The object form has a list of filters, `on`, and one action: `run` (a command), `render` (a template), `python` (a
 function) or `task` (a program run as root). The handler runs once per event, even if several filters match.
@@ -139,7 +140,7 @@ def parse_object(value: object) -> HandlerSpec:
 
 
 def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterator[Fault]:
-    """Yield a fault for each pair of options that do not fit together."""
+    """Yield a fault for options that do not fit together, and for a missing action."""
     is_template, queue = "render" in given, build(QueuePolicy, found)
     if queue.order is Order.AGENT and queue.concurrency != 1:
         yield Fault("concurrency", "must be 1 with order 'agent'")

@@ -36,7 +36,7 @@ class HostAddress(NamedTuple):
     address: bytes
     interface: str
     has_default_route: bool
-    """Whether the default route of its kind, IPv4 or IPv6, leads through the interface."""
+    """Whether the interface carries the default route for this address's IP version."""
 
 
 class InterfaceAddress(NamedTuple):
@@ -50,9 +50,9 @@ class InterfaceAddress(NamedTuple):
 
 
 def list_addresses(name: str = "") -> list[InterfaceAddress]:
-    """Return the addresses of the interface or label `name`, or of the host.
+    """Return the addresses of the interface or alias (such as `eth0:1`) `name`; by default, of all interfaces.
 
-    IPv4 comes before IPv6. Within each, addresses with a label come last, because they often move between hosts.
+    IPv4 comes before IPv6. For each version, alias addresses come last, because they often move between hosts.
     """
     import psutil
 
@@ -73,10 +73,11 @@ def list_addresses(name: str = "") -> list[InterfaceAddress]:
 
 
 def private_addresses() -> list[HostAddress]:
-    """Return this host's non-public addresses, except loopback and link-local ones, the best to advertise first.
+    """Return the non-public addresses that this host could advertise, best first.
 
-    IPv4 comes before IPv6, then the interface of the default route before others, such as bridges of containers, then
-    private addresses before carrier-grade NAT addresses (100.64.0.0/10). Interfaces that are down do not count.
+    Addresses are ranked by IP version (IPv4 first), then by having a default route (lowest metric first), then by being
+    outside carrier-grade NAT (100.64.0.0/10). Loopback addresses, link-local addresses and inactive interfaces are
+    excluded.
     """
     gateways = {version: default_route_metrics(version, ROUTES_READ) for version in (4, 6)}
     found = []
@@ -114,7 +115,7 @@ def require_interface(name: str) -> None:
 
 
 def interface_address(name: str, bind_host: str, warn: Callable[[str], None]) -> str:
-    """Return the address of the interface to bind. Raise `UserError`.
+    """Return the address to bind on interface `name`. Raise `UserError` if none is suitable.
 
     If `bind_host` is 0.0.0.0, this is the first address that is not link-local, and the choice is reported to `warn`.
     Otherwise the interface must have the address `bind_host`.

@@ -1,7 +1,7 @@
 """Parses user-written JSON, and explains common mistakes in it.
 
-The parser of the standard library reports no line numbers for values, silently drops duplicate keys, and words its
-errors differently in each version of Python. This module adds the lines and the warnings, and has its own wording.
+This module adds three things to `json`: line numbers for values, warnings about duplicate keys, and error messages that
+are stable across Python versions.
 
 `NaN` and `Infinity` are returned as floats, as are numbers too long for any setting. Callers reject them, and can
 report the key.
@@ -133,7 +133,7 @@ def _is_comment(text: str) -> bool:
 
 
 def _explain(path: str, text: str, error: json.JSONDecodeError) -> TextFileError:
-    """Return the error with its cause and place. It begins with Serf's words where Serf's are known."""
+    """Convert a JSON error to a `TextFileError` with cause and location, using Serf's wording where possible."""
     at = error.pos
     if error.msg.startswith("Illegal trailing"):  # from Python 3.13 on, which points at the comma
         at = len(text) - len(text[at + 1 :].lstrip())

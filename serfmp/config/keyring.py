@@ -23,7 +23,11 @@ from serfmp.system.paths import open_file, replace_file
 from serfmp.wire.crypto import Keyring
 
 _BASE64: Final = rb"(?s)((?:D{4})*)(D{2}==|D{3}=)?(D*)(.*)".replace(b"D", rb"[A-Za-z0-9+/]")
-"""Splits base64 into complete groups of four, a padded final group and, if invalid, leftover digits and the rest."""
+"""Splits base64 text into four groups, to locate errors.
+
+The groups are: full four-character blocks, a padded final block, leftover base64 characters, and everything else. Valid
+text leaves the last two empty.
+"""
 
 
 _FORM: Final = 'write the keys as a list: ["KEY"]'
@@ -32,7 +36,7 @@ _TYPES: Final = {dict: "map", str: "text", bool: "boolean", int: "number", float
 
 
 def decode_key(text: str) -> bytes:
-    """Return the bytes of a key. Raise `UserError` with the position of the first invalid byte."""
+    """Decode a base64 key. If it is malformed, raise `UserError` with the first invalid byte's position."""
     position = _first_fault(text)
     if position is not None:
         raise UserError(f"illegal base64 data at input byte {position}")
@@ -40,7 +44,7 @@ def decode_key(text: str) -> bytes:
 
 
 def read_keyring_file(path: str, warn: Callable[[str], None] = lambda _text: None) -> tuple[bytes, ...]:
-    """Return the distinct keys of a keyring file, the primary first. Raise `UserError`."""
+    """Return a keyring file's distinct keys, primary first. Raise `UserError` if the file is unreadable or invalid."""
     try:
         Path(path).stat()
     except OSError as error:
@@ -73,7 +77,7 @@ def _decode_keys(texts: list[str]) -> tuple[bytes, ...]:
 
 
 def update_keyring_file(path: str, old: Collection[bytes], new: Collection[bytes]) -> None:
-    """Replace the old keys of a keyring file by the new ones. Raise OSError, which leaves the file unchanged.
+    """Replace the `old` keys in a keyring file with `new`. Raise OSError on failure, as `replace_file` does.
 
     Several agents may share the file. They update it under a lock, and keep each other's added keys.
     """
@@ -113,7 +117,7 @@ def _locked(path: str) -> Iterator[None]:
 
 
 def _read_texts(path: str, warn: Callable[[str], None]) -> list[str]:
-    """Return the entries of a keyring file. Raise OSError or `TextFileError`."""
+    """Return a keyring file's entries. Raise OSError if it is unreadable, and `TextFileError` if malformed."""
     try:
         value = read_json(path, warn, opener=open_file, refuse_rest=True)
     except NoJsonError as error:

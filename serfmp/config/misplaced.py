@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from serfmp.config.json_text import Json
 
 _PARSED_TYPES: Final[Mapping[object, type]] = {float: str, Texts: list, Handlers: list, Tags: dict}
-"""The types of values in files, where they differ from those of the settings."""
+"""Maps setting types to their JSON or TOML types. For example, durations (`float`) are written as strings."""
 
 
 def find_misplaced(content: Json, toml: str) -> Iterator[str]:
-    """Yield a warning for each misplaced setting. `toml` is the file's text, or empty for JSON."""
+    """Yield a warning for each setting that seems misplaced. `toml` is the file's text, or empty for JSON."""
     if not isinstance(content, dict):
         return
     bare_keys = {}
@@ -59,7 +59,7 @@ def _walk(value: Json, table: str) -> Iterator[tuple[str, str, Json]]:
 def _fits(key: str, value: Json) -> bool:
     """Return whether `value` is plausible for the setting `key`.
 
-    For example, `protocol = "http"` must be a real tag.
+    For example, the `protocol` setting is a number, so `protocol = "http"` under `[tags]` is probably a real tag.
     """
     setting = SETTINGS[key]
     if setting.choices:

@@ -26,7 +26,7 @@ class ModuleSettings(msgspec.Struct, frozen=True):
     """One entry of the `handlers` setting: a Python module and its options."""
 
     module: Annotated[str, Option(read_text)]
-    """A file, a directory or the name of a module."""
+    """Where to load the handlers from: a Python file, a directory or an importable module name."""
     interpreter: Annotated[str, Option(read_text)] = ""
     path: Annotated[tuple[str, ...], Option(read_texts)] = ()
     """Additional directories for the module's import path."""
@@ -34,10 +34,10 @@ class ModuleSettings(msgspec.Struct, frozen=True):
     options: Mapping[str, object] = {}
     """The unparsed handler options, which serve as defaults for all of the module's handlers."""
     policy: RunPolicy = DEFAULT
-    """The parsed `options`."""
+    """The handlers' default environment and limits, parsed from `options`."""
 
     def merge(self, entry: Mapping[str, object]) -> dict[str, object]:
-        """Return the handler object from a decorator, with the module's options as defaults."""
+        """Return a decorator's handler options (`entry`), using the module's options as defaults."""
         merged = dict(self.options)
         for key, option in entry.items():
             shared = merged.get(key)

@@ -5,8 +5,8 @@ Configuration files, environment variables, flags, `-help`, completion, `serfmp 
 reloads and the table in docs/reference/configuration.md are derived from these declarations. To add a setting, declare
 it here and read the field where it is needed.
 
-Fields without a `Setting` are derived from others. All durations are seconds. The supervisor sends the configuration to
-the other processes as a plain map.
+Fields without a `Setting` are filled in by the agent. All durations are seconds. The supervisor sends the configuration
+to the other processes as a plain map.
 """
 
 # No `from __future__ import annotations`: SETTINGS needs the evaluated annotations.
@@ -38,7 +38,7 @@ SYSLOG_FACILITIES: Final = {
     **{name: number for number, name in enumerate(_NAMES)},
     **{f"LOCAL{number}": 16 + number for number in range(8)},
 }
-"""Facilities of syslog with their numbers."""
+"""Syslog facility codes, by name."""
 
 _FOR_CLIENTS: Final = ("handlers", "rpc_tls_authorities", "rpc_tls_identity")
 """Fields of the configuration that the supervisor sends only to the rpc process."""
@@ -103,7 +103,7 @@ class AgentConfig(Struct, frozen=True):
         "JSON file with a list of base64 gossip encryption keys. The first key encrypts; all keys decrypt.",
         flag="keyring-file", value="path")] = ""
     keys: tuple[bytes, ...] = ()
-    """Keys of the keyring file or `encrypt_key`, the primary first. Without keys, gossip is not encrypted."""
+    """The gossip encryption keys, primary first. Empty if gossip is unencrypted."""
     label: Annotated[str, Setting(
         "Cluster label. Agents with a different label, or none, cannot connect. Not supported by the original Serf.",
         flag="label", value="text", in_serf=False)] = ""
@@ -296,8 +296,10 @@ class AgentConfig(Struct, frozen=True):
         "in object form.",
         flag="withhold-secrets", reload=True, in_serf=False)] = False
     handlers: "tuple[HandlerSpec, ...]" = ()
-    """The parsed `event_handlers`, followed by the handlers from `python_handlers`. The supervisor sends this field
-    only to rpc; workers get their share separately."""
+    """All parsed handlers, from `event_handlers` and then `python_handlers`.
+
+    The supervisor sends this field only to the RPC process.
+    """
     load_id: str = ""
     """A random string, regenerated at each start and reload. Render handlers reread their templates when it changes."""
 
@@ -308,7 +310,7 @@ class AgentConfig(Struct, frozen=True):
         "repeated.",
         flag="service", value="name:port[/path]", key="services", reload=True, in_serf=False)] = ()
     services: "tuple[ServiceSpec, ...]" = ()
-    """The parsed `service_entries`."""
+    """The parsed `service_entries`, except those in `heartbeat_services`."""
     dns_addr: Annotated[str, Setting(
         "Address of the DNS server for services and nodes (UDP and TCP), such as 127.0.0.1:8600.",
         flag="dns-addr", value="host[:port]", in_serf=False)] = ""
@@ -363,7 +365,10 @@ class AgentConfig(Struct, frozen=True):
         "Let applications register service instances at runtime, over RPC and HTTP.",
         flag="registration", in_serf=False)] = False
     start_directory: str = ""
-    """With Python handlers: the working directory from `PWD`, which may include a symlink that deploys change."""
+    """The working directory from `PWD`, for Python handlers.
+
+    Symlinks stay unresolved, because a deploy may repoint them.
+    """
     datacenter: Annotated[str, Setting(
         "Datacenter name in the Consul-compatible API and in DNS names such as web.service.dc1.serf.",
         flag="datacenter", in_serf=False)] = "dc1"
@@ -384,7 +389,7 @@ class AgentConfig(Struct, frozen=True):
         "File with tokens for registering instances, one per line.",
         flag="register-token-file", value="path", reload=True, in_serf=False)] = ""
     file_tokens: dict[str, list[str]] = {}
-    """The tokens read from token files, by setting key without `_file`. Access them through `serfmp.config.tokens`."""
+    """The tokens read from files, such as `{"rpc_auth": ["secret"]}`. Access them through `serfmp.config.tokens`."""
     inherits_sockets: bool = False
     """Whether the DNS or HTTP sockets were inherited from the previous agent, and so may have queued requests."""
     control_socket: Annotated[str, Setting(
@@ -408,7 +413,8 @@ class AgentConfig(Struct, frozen=True):
     def to_plain(self, *, for_clients: bool = True, for_scripts: bool = True) -> "dict[str, Body]":
         """Return the fields to send to another process.
 
-        Handlers and certificates are included only with `for_clients`.
+        Set `for_clients` to include handlers and certificates, and `for_scripts` to include Python handlers' source
+        code.
         """
         withheld = ("event_handlers", "service_entries", "python_handlers", *(() if for_clients else _FOR_CLIENTS))
         withheld += () if for_scripts else ("python_code",)

@@ -1,10 +1,9 @@
 """The settings that the operator gives in files, in the environment, by flags and through the service manager.
 
 Later sources win: files in the order of the command line, then environment variables, then flags. Lists are appended,
-and tags are merged key by key. As in Serf, false, zero and empty values in files and flags do not replace the value of
-a file. In a variable, false, zero and an empty list restore the default. Settings with `replaces_by_zero` instead take
-0 or false literally, from any source. Directories of the service manager count only for settings that no
-file gives.
+and tags are merged key by key. As in Serf, false, zero and empty values in files and flags count as unset. In a
+variable, false, zero and an empty list restore the default. Settings with `replaces_by_zero` instead take 0 or false
+literally, from any source. systemd's directory variables, such as `STATE_DIRECTORY`, only provide defaults.
 """
 
 from __future__ import annotations
@@ -69,17 +68,17 @@ class GivenSettings:
         self.values: dict[str, Any] = {}
         self.sources: dict[str, str] = {}
         self.errors: list[UserError] = []
-        """Errors found in flags and files. Valid values from the same sources are still merged."""
+        """Errors in flags, files and environment variables. Valid values from the same sources are still merged."""
         self.warnings: list[str] = []
-        """Problems in files that do not prevent startup, each with its file name."""
+        """Problems in files and environment variables that do not prevent startup."""
 
     def warn(self, text: str) -> None:
-        """Add a warning about a file, unless it is known already."""
+        """Add a warning, ignoring duplicates."""
         if text not in self.warnings:
             self.warnings.append(text)
 
     def merge(self, source: str, values: Mapping[str, Any], lines: Mapping[str, int] | None = None) -> None:
-        """Add the values of a later source. `lines` has the known lines of its keys."""
+        """Merge in values from a higher-priority source. `lines` maps keys to line numbers."""
         for key, value in values.items():
             setting = SETTINGS[key]
             if value is None or (not value and not setting.replaces_by_zero):
@@ -97,7 +96,10 @@ class GivenSettings:
             self.sources[key] = f"{before}, {place}" if before and before != place else place
 
     def override(self, source: str, key: str, value: object) -> None:
-        """Add the value of an environment variable. Unlike `merge`, this lets a zero value restore the default."""
+        """Apply a setting from an environment variable.
+
+        False, 0 and empty values normally reset the setting to its default, whereas `merge` ignores them.
+        """
         if key in _TWINS:
             self.values.pop(_TWINS[key], None)
             self.sources.pop(_TWINS[key], None)
@@ -108,9 +110,9 @@ class GivenSettings:
             self.sources[key] = source
 
     def error_text(self) -> str:
-        """Return the errors, each with the place of its setting: key, file and line, or the flag.
+        """Format the errors, each followed by its source, such as `(bind in agent.json:3)` or `(-bind)`.
 
-        A single error does not name the flag, as in Serf.
+        To match Serf, flags are named only if there are several errors.
         """
         texts = []
         for error in self.errors:
@@ -123,7 +125,7 @@ class GivenSettings:
         return "\n".join(texts)
 
     def remove(self, error: UserError) -> bool:
-        """Remove an invalid setting and its dependent ones. Return whether the invalid one had a value."""
+        """Remove the setting that caused `error`, and its dependents. Return whether that setting was present."""
         key = error.key if isinstance(error, SettingError) else ""
         for dependent in DEPENDENT.get(key, ()):
             self.values.pop(dependent, None)
@@ -131,7 +133,7 @@ class GivenSettings:
 
 
 def read_files(paths: Iterable[str], errors: Iterable[UserError] = (), timeout: float | None = None) -> GivenSettings:
-    """Return the merged settings of these files and directories, with invalid values reported in its `errors`.
+    """Read and merge configuration files and directories. Invalid values are collected in `GivenSettings.errors`.
 
     If a file is unreadable, raise `UserError` with all errors, because validating partial settings would mislead.
     """
@@ -172,24 +174,24 @@ class ConfigSource:
         variables: Mapping[str, str] = os.environ,
         dev_defaults: Mapping[str, Body] | None = None,
     ) -> None:
-        """`errors` come from invalid flags, which `flags` omits. `variables` is the agent's environment.
+        """Store the configuration sources. `errors` lists any flag parsing errors.
 
-        `dev_defaults` are the values of `-dev`. They take the place of the service manager's directories, except for
-        the runtime directory.
+        `dev_defaults` are the defaults in `-dev` mode. That mode ignores systemd's directory variables, except
+        `RUNTIME_DIRECTORY`.
         """
         self._dev_defaults = dev_defaults
         self._paths = paths
         self._flags = flags
         self._errors = errors
         self._environment = dict(variables)
-        """A copy for reloads, because the agent removes secrets from its environment."""
+        """A copy of the environment. Reloads need it, because secrets are removed from `os.environ`."""
         self.latest = GivenSettings()
         """The result of the last `read`. A reload reads the files in another process, and stores the result here."""
         self._applied: GivenSettings | None = None
         """The settings in effect: the startup settings, as updated by reloads."""
 
     def read(self) -> GivenSettings:
-        """Return the settings merged from files, the service manager's directories, environment variables and flags.
+        """Return the merged settings from files, environment variables (including systemd's) and flags.
 
         Raise `UserError` if a file cannot be read. `build` reports wrong values, together with other mistakes.
         """
@@ -289,7 +291,7 @@ class ConfigSource:
                     old[key] = new[key]
 
     def rows(self, config: AgentConfig) -> list[tuple[str, Any, str]]:
-        """Return (key, value, source) for each setting in effect. An unset value without a default is None."""
+        """Return (key, value, source) for each setting in effect. Secrets are hidden, and "" becomes None."""
         given = self._applied or self.latest
         present = {
             "bind": join_host_port(config.bind_host, config.bind_port),
@@ -325,7 +327,7 @@ class ConfigSource:
 
 
 def _hide_headers(value: Body) -> Body:
-    """Return entries of `services` without the values of their checks' headers."""
+    """Redact HTTP header values in the `services` setting."""
     if isinstance(value, list | tuple):
         return list(map(_hide_headers, value))
     if not isinstance(value, dict):

@@ -19,7 +19,7 @@ _TYPES: Final = {dict: "map", list: "list", bool: "boolean", int: "number", floa
 
 
 def read_tags_file(path: str, warn: Callable[[str], None] = lambda _text: None) -> dict[str, str]:
-    """Return the tags of a file, or an empty dict if it does not exist. Raise `UserError`."""
+    """Return a file's tags, or `{}` if it is missing. Raise `UserError` if it is unreadable or invalid."""
     try:
         # A file may contain tags that are not UTF-8 as raw bytes.
         value = read_json(path, warn, opener=open_file, keep_bytes=True, refuse_rest=True)

@@ -28,8 +28,10 @@ WAIT: Final = (0.25, 5.0)
 LOAD_ID: Final = "SERFMP_LOAD_ID"
 AGENT_NICE: Final = "SERFMP_AGENT_NICE"
 AGENT_WITHHOLDS: Final = "SERFMP_AGENT_WITHHOLDS"
-"""Environment variables that the agent passes to a renderer: `AgentConfig.load_id`, the agent's nice value, and a
-non-empty string if `withhold_secrets` is set."""
+"""The environment variable that tells a renderer that `withhold_secrets` is set.
+
+The two variables above give the renderer `AgentConfig.load_id` and the agent's nice value.
+"""
 
 FILE_POLL: Final = 2.0
 """Seconds between checks that the rendered files still exist."""
@@ -95,14 +97,15 @@ class Template(msgspec.Struct, frozen=True):
     min_members: Annotated[int, Option(whole(0, 1 << 20))] = 0
     """Number of alive members, including the agent, below which the file stays as it is."""
     join_timeout: Annotated[float, Option(read_seconds)] = 600.0
-    """Maximum time to hold back the file while members may still be missing after the agent starts.
+    """Maximum seconds to delay rendering while a newly started agent may not know all members yet.
 
-    If the agent itself reports that it has not joined, an existing file is held back longer: see `View.must_join`.
+    Even after this timeout, an existing file is not replaced while the agent reports that it has not joined
+    (`View.must_join`).
     """
     line_ends: Annotated[LineEnds | None, Option(choice(LineEnds))] = None
-    """The rendered file's line endings. None keeps the template's.
+    """The rendered file's line endings.
 
-    None also causes a warning unless they are LF, because version 0.1.0 converted them to LF and 0.2.0 did not.
+    None keeps the template's endings, but warns unless they are LF, because version 0.1.0 converted them.
     """
     withhold_secrets: Annotated[bool, Option(read_flag)] = False
     """Whether to hide `SERF_RPC_AUTH` from the check and reload commands. A daemon that they start would inherit it."""

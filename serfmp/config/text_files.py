@@ -1,10 +1,11 @@
 """Reads the files that users write: configuration, keyring, tags, environment files, templates and payloads.
 
-The size is checked before a file is read. Pipes and devices have no size, so they are read only up to the limit.
+The size is checked before a file is read. Pipes and devices have no size, so they are read only up to the maximum file
+size.
 
-Text is UTF-8, or UTF-16 or UTF-32 as Windows saves them; a byte order mark is dropped. Line ends stay as they are.
-Where the content may not be what its author meant, `warn` gets a text that names the file, the line and the remedy.
-Errors and warnings never quote values, because files hold keys and tokens.
+Text may be UTF-8, UTF-16 or UTF-32; a byte order mark is dropped. Line ends stay as they are. For suspicious content,
+`warn` is called with a message giving the file, the line and the remedy. Errors and warnings never quote values,
+because files hold keys and tokens.
 
 `OSError` propagates, because callers report it in Serf's wording, and some allow a missing file. All functions block on
 disk I/O. CLI commands import this module, so it imports parsers lazily.
@@ -55,7 +56,7 @@ _MARKS: Final = (
     (codecs.BOM_UTF16_BE, "UTF-16-BE"),
 )
 _ZEROS: Final = {"x000": "UTF-32-LE", "000x": "UTF-32-BE", "x0x0": "UTF-16-LE", "0x0x": "UTF-16-BE"}
-"""Encodings of files without a BOM, by the zeros among their first four bytes. Such files begin with ASCII."""
+"""Maps the pattern of zeros in a file's first four bytes to its encoding. Assumes no BOM, and leading ASCII text."""
 
 
 def read_bytes(
@@ -69,7 +70,7 @@ def read_bytes(
     """Return the content of a file, unchanged. Raise `OSError`, or `TextFileError` for more than `limit` bytes.
 
     `opener` is passed to `open`. `regular_only` rejects pipes and devices, for callers that must not wait for a writer.
-    `timeout` is the maximum number of seconds to wait for all of their content.
+    `timeout` is the maximum number of seconds to spend reading a pipe or device.
     """
     if fault := find_path_fault(path):
         raise TextFileError(ascii(path), fault)
@@ -87,7 +88,7 @@ def read_bytes(
 
 
 def find_path_fault(path: str) -> str:
-    """Return why the operating system cannot accept this path or name, or "" if it can."""
+    """Return an error message if a path or name contains NUL or cannot be encoded in this locale; otherwise ""."""
     try:
         return "it contains a NUL byte" if b"\0" in os.fsencode(path) else ""
     except UnicodeEncodeError as error:
@@ -128,7 +129,7 @@ def read_text(
     regular_only: bool = False,
     keep_bytes: bool = False,
 ) -> str:
-    """Return the text of a file; see `read_bytes` and `decode_text`. NUL is an error."""
+    """Read and decode a file (see `read_bytes` and `decode_text`). Raise `TextFileError` if it contains NUL."""
     data = read_bytes(path, limit, opener=opener, regular_only=regular_only)
     text = decode_text(data, path, warn, keep_bytes=keep_bytes)
     if "\0" in text:

@@ -14,7 +14,7 @@ from serfmp.model.core_config import PROFILES, Profile
 TUNED: Final = tuple(
     name for name in Profile.__struct_fields__ if name in AgentConfig.__struct_fields__ and name != "packet_size"
 )
-"""Timing settings that override the profile's field of the same name, unless they are 0."""
+"""Names of the settings that can override the timing profile. A value of 0 keeps the profile's value."""
 
 FIRST_PROBE: Final = (0.7, 4.0)
 """Time until a crashed host is first probed, in probe intervals: median and 99th percentile, at any cluster size."""
@@ -35,10 +35,9 @@ def timing_profile(config: AgentConfig) -> Profile:
 
 
 def detection_times(members: int, profile: Profile) -> tuple[float, float]:
-    """Return the seconds until a lost host is declared failed: the median, and the 99th percentile.
+    """Estimate the seconds from a host's crash until it is declared failed, as (median, 99th percentile).
 
-    Each is the sum of the wait for the first probe, that probe round, the minimum suspicion timeout and the final
-    check.
+    Each estimate adds the wait for the first probe, that probe, the minimum suspicion timeout and the final ping.
     """
     suspicion = profile.suspicion_mult * max(1.0, math.log10(members)) * profile.probe_interval
     later = profile.probe_interval + suspicion + profile.probe_timeout

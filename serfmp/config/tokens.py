@@ -24,22 +24,23 @@ FILE_LIMIT: Final[Annotated[int, Bound("startup or reload fails")]] = 16384
 """Maximum size of a file with tokens, in bytes."""
 
 PURPOSES: Final = {"rpc_auth": Purpose.ALL, "read_token": Purpose.READ, "register_token": Purpose.REGISTER}
-"""Each token's permissions, by setting key.
+"""The permissions that each token setting grants.
 
-Order matters: configuring one token also requires authentication for what the tokens listed after it protect.
+Order matters: wherever a token is required, it also protects the operations listed after it. For example, `read_token`
+disables anonymous registration over HTTP.
 """
 
 _WORDS: Final = {Purpose.READ: "read", Purpose.REGISTER: "register"}
 
 
 def list_tokens(config: AgentConfig, key: str) -> list[str]:
-    """Return the tokens of a setting in `PURPOSES`, or of its file."""
+    """Return the tokens for a setting such as `rpc_auth`, whether set directly or in a file."""
     given: str = getattr(config, key)
     return [given] if given else list(config.file_tokens.get(key, ()))
 
 
 def own_token(config: AgentConfig) -> str:
-    """Return the token with which the agent's handlers connect; empty if they need none."""
+    """Return the token with which the agent's handlers connect; empty if no full-access token is set."""
     return next(iter(list_tokens(config, "rpc_auth")), "")
 
 
@@ -58,16 +59,16 @@ class Entrance(Enum):
 
 
 def _has_guarded_rpc_socket(config: AgentConfig) -> bool:
-    """Return whether RPC uses a unix socket whose permissions may exclude users who can reach the HTTP server.
+    """Return whether RPC uses a unix socket that may be more restricted than the HTTP server.
 
-    The agent's sockets in one directory have the same owner, group and mode, so they admit the same users.
+    If both sockets share a directory, they have the same permissions.
     """
     rpc, http = (posixpath.dirname(posixpath.normpath(address)) for address in (config.rpc_addr, config.http_addr))
     return config.rpc_addr.startswith("unix:") and rpc != http
 
 
 class Tokens:
-    """The tokens of one configuration, and the rights of clients without one."""
+    """The configured tokens, and the permissions of unauthenticated clients."""
 
     def __init__(self, config: AgentConfig) -> None:
         self._known = [(token, purposes) for key, purposes in PURPOSES.items() for token in list_tokens(config, key)]
@@ -109,7 +110,10 @@ class Tokens:
         return found
 
     def hide(self, text: str) -> str:
-        """Redact all tokens from `text`, unless every configured token grants full access anyway."""
+        """Redact all tokens from `text`, so that read-only and register-only clients cannot learn them.
+
+        If every configured token grants full access, return `text` unchanged.
+        """
         if all(purposes is Purpose.ALL for _token, purposes in self._known):
             return text
         # The longest first, because one token can contain another.
@@ -119,7 +123,10 @@ class Tokens:
 
 
 def read_token_files(config: AgentConfig, warn: Callable[[str], None]) -> AgentConfig:
-    """Return `config` with `file_tokens` loaded. Raise `SettingError`, also if a limited token equals `rpc_auth`."""
+    """Return `config` with `file_tokens` loaded.
+
+    Raise `SettingError` for a bad file or conflicting settings, such as a `read_token` equal to `rpc_auth`.
+    """
     found = {}
     for key in PURPOSES:
         path = getattr(config, f"{key}_file")

@@ -1,4 +1,4 @@
-"""Finds the lines of the keys in a TOML file, which the parser of the standard library does not report."""
+"""Finds the line numbers of TOML keys, because `tomllib` does not report them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LONG_TEXT: Final = re.compile(r'"""(?:\\.|[^\\])*?"""' + "|'''.*?'''", re.DOTAL
 
 
 def find_bare_keys(text: str) -> dict[tuple[str, str], int]:
-    """Return the line number of each unquoted key, by (table, key)."""
+    """Return line numbers by (table, key). A quoted key keeps its quotes, so looking up its plain name fails."""
     lines: dict[tuple[str, str], int] = {}
     table = ""
     for number, found in _match_lines(text):
@@ -35,10 +35,10 @@ def _match_lines(text: str) -> Iterator[tuple[int, re.Match[str]]]:
 
 
 def toml_lines(text: str) -> dict[str, int]:
-    """Return the line number of each key in a valid TOML document.
+    """Return the line numbers of the keys and table headers in a valid TOML document.
 
-    Keys in tables are named `table.key`, and repeated tables `table.0`, `table.1` and so on. A repeated key gets the
-    line of its first occurrence.
+    Keys inside inline tables (`{...}`) are not listed. Keys in other tables are named `table.key`, and repeated tables
+    `table.0`, `table.1` and so on. A repeated key gets the line of its first occurrence.
     """
     lines: dict[str, int] = {}
     repeated: Counter[str] = Counter()
