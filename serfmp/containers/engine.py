@@ -63,7 +63,10 @@ class _HostConfig(msgspec.Struct, rename="pascal"):
 
 class _PortBinding(msgspec.Struct, rename="pascal"):
     host_port: str | int
-    """Empty for an address family that Docker routes to the container instead."""
+    """The published port.
+
+    Empty if Docker routes this address family directly to the container, without port mapping.
+    """
     host_ip: str = ""
 
 
@@ -163,7 +166,7 @@ class Engine:
         self._events.close()
 
     def list_ids(self) -> dict[str, bool]:
-        """Return the IDs of the labeled containers, mapped to True if the container is running or paused."""
+        """Return {ID: is running or paused} for all containers with a `serfmp.service` label."""
         with _as_engine_errors():
             # Without `all`, Podman omits paused containers.
             answer = self._get(f"/containers/json?all=true&{_filter('label', SERVICE_LABEL)}")
@@ -171,7 +174,10 @@ class Engine:
             return {row.id: row.state in _PRESENT for row in msgspec.json.decode(answer.body, type=list[_Listed])}
 
     def inspect(self, id: str) -> Container | None:
-        """Return a container with its health, which Podman's list omits; None unless it is running or paused."""
+        """Fetch a container's details, or return None if it is neither running nor paused.
+
+        The details include health, which Podman omits when listing containers.
+        """
         with _as_engine_errors():
             answer = self._get(f"/containers/{quote(id, safe='')}/json")
             if answer.status == 404:

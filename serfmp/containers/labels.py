@@ -1,8 +1,8 @@
 """Builds a service registration from a container's labels, published ports and health.
 
-The agent itself checks the published port. So the state of an instance needs no heartbeats, and stays true while the
-engine or `serfmp containers` is down. A problem that only the engine sees, such as "unhealthy", adds a critical check
-until it is resolved.
+The agent itself checks the published port. An instance's health therefore needs no heartbeats, and stays accurate while
+Docker, Podman or `serfmp containers` is down. While a container is starting, unhealthy or paused, its registration
+includes an extra check that always fails.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def _parse_port(key: str, text: str) -> str:
 
 
 def _find_binding(container: Container, own_port: str, node_address: str) -> Binding:
-    """Return where a port is published. `host` is empty if the port is reachable at the node's address."""
+    """Return the address and port where a container port is published. An empty address means the node's own."""
     if container.uses_host_network:
         return Binding("", int(own_port.partition("/")[0]))
     listed = container.bindings.get(own_port)
@@ -146,7 +146,7 @@ def _find_binding(container: Container, own_port: str, node_address: str) -> Bin
 
 
 def _make_traefik_tags(container: Container, host: str, node_address: str) -> list[str]:
-    """Return Traefik's labels as tags. Traefik connects to the host, so it needs published ports."""
+    """Convert Traefik labels to tags. Container ports become published ports, because Traefik connects to the host."""
     tags = []
     for key, value in sorted(container.labels.items()):
         if _TRAEFIK_PORT.fullmatch(key):

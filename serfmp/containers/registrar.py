@@ -1,12 +1,12 @@
-"""Keeps the agent's registrations equal to the engine's labeled containers.
+"""Keeps the agent's service registrations in sync with the labeled containers of Docker or Podman (the engine).
 
-It writes no file. Each round lists the containers, reads the agent's registrations, and applies the difference. This
-also recovers from a restart of the engine, the agent or this program, without disturbing running containers' instances.
-Events only say when a round is due, and which containers must be inspected again.
+No state is stored on disk. Each pass lists the containers, reads the agent's registrations, and applies the difference.
+This also recovers from a restart of the engine, the agent or this program, without disturbing running containers'
+instances. Container events only trigger a pass, and say which containers to inspect again.
 
 An instance is removed only if its `ENGINE_KEY` matches this engine, and its container stopped or can no longer be
-registered. Its maintenance mode is kept in memory while the container exists, and is restored when the container
-restarts.
+registered. If a removed instance was in maintenance mode, this program remembers that, and restores the mode when the
+container restarts.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ INSPECTION_PERIOD: Final = 30.0
 
 
 class Registrar:
-    """Registers the containers of the engine at the socket `path`. `log` gets a level and a text."""
+    """Registers containers as services with the agent. `path` is the Docker or Podman socket."""
 
     def __init__(self, path: str, connect: Callable[[], Client], log: Callable[[str, str], None]) -> None:
         self._path = path
@@ -47,7 +47,7 @@ class Registrar:
         self._engine: Engine | None = None
         self._client: Client | None = None
         self._containers: dict[str, Container | None] = {}
-        """The containers by ID. None: the container is listed, but no inspection has succeeded."""
+        """Each container's details by ID, or None until they have been fetched."""
         self._maintenances: dict[str, str] = {}
         """The maintenance reason of each container that stopped while in maintenance, by short ID."""
         self._outdated: list[str] = []
@@ -56,7 +56,7 @@ class Registrar:
         """IDs to inspect once more in the next round: an event can arrive before the engine shows its change."""
         self._next_inspection = 0.0
         self._has_events = True
-        """False while the stream of events fails, which is logged once."""
+        """Whether the container engine's event stream is working. Used to log each outage only once."""
         self._problems: list[str] = []
         """The errors of the last reconciliation, kept so that only new errors are logged."""
 
@@ -73,7 +73,7 @@ class Registrar:
             self._wait()
 
     def run_round(self) -> bool:
-        """Reconcile the registrations once. Return whether every labeled container is registered, and no other."""
+        """Sync the agent's registrations with the containers once. Return whether everything succeeded."""
         problems: list[str] = []
         try:
             self._read_containers(problems)
