@@ -1,13 +1,13 @@
-"""The members by service, label and address. All answers of the process are made from this index.
+"""Indexes members by service, DNS label and address, to answer DNS and HTTP requests.
 
-Updates are incremental: a member change replaces the `Listing` of each instance that has changed, and
-the listeners drop their answers for that service.
+The catalog holds one `Listing` per service instance. When a member changes, only the affected listings are replaced,
+and callbacks tell the DNS and HTTP servers to invalidate their cached responses.
 
-A service's listings are what clients get for it (`serfmp.model.services.answers`): the members' instances, and the
-stale instances of lost members. So all HTTP endpoints and DNS return the same instances.
+Both servers read the same listings, so they return the same instances. During a partition, these may include the last
+known instances of unreachable members (`serfmp.model.services.answers`).
 
-An *index* is Consul's number for the last change of something. It starts at the clock in milliseconds, so that it does
-not go back when the process restarts.
+An *index* is a change counter, as in Consul's blocking queries. It starts at the current time in milliseconds, so that
+it does not go back when the process restarts.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from serfmp.text.labels import second_label, zone_label
 from serfmp.wire.address import MAPPED_PREFIX, V4_LENGTH, V6_LENGTH
 
 _SHARED_TAGS: Final = 512
-"""Number of different sets of tags that are kept to share them among members."""
+"""Size of the cache that lets members with identical tags share one dict."""
 
 _PRIME: Final = 2**128 - 159
 _FACTOR: Final = 0x9E3779B97F4A7C15F39CC0605CEDC835
-"""Modulus and multiplier of the `scatter` hash."""
+"""`_PRIME` is the modulus of the `scatter` hash, and `_FACTOR` is its multiplier."""
 
 
 class Catalog:
@@ -97,7 +97,7 @@ class Catalog:
     def find_node(self, name: str) -> CatalogNode | None:
         """Find a member by name, preferring an exact match of case.
 
-        For a failed member that is still served as last known, return its entry from before the failure.
+        During a suspected partition, a failed member may be returned as it was before failing.
         """
         lower = name.lower()
         found = []
@@ -113,10 +113,10 @@ class Catalog:
         return [listing for key in keys if (listing := self.services[key[0]].listings.get(key))]
 
     def may_deny(self, service: str | None, matches: Callable[[Listing], object] | None = None) -> bool:
-        """Return whether an empty result for this service (None: all services) can be trusted.
+        """Return whether an empty result for `service` (None means all services) can be trusted.
 
-        `matches` is the query's filter. A matching instance on a live member, in any state, shows that the service is
-        down rather than unreachable.
+        `matches` is the lookup's filter. During a partition, the result is unreliable if a matching instance is down,
+        since the partition itself may be the cause.
         """
         if self.completeness.doubt is Doubt.NONE:  # the usual case needs no pass over the instances
             return True
@@ -141,7 +141,7 @@ class Catalog:
             callback()
 
     def set_lost(self, name: str, row: LostMember | None) -> None:
-        """Add or replace a lost member, or remove it if `row` is None."""
+        """Store an unreachable member's last known state, or forget it if `row` is None."""
         old = self._lost.pop(name, None)
         if old is not None:
             del self.lost_by_label[old.label]
@@ -271,7 +271,7 @@ class Catalog:
             self._publish(service, [*service.lost, key])
 
     def _publish(self, service: ListedService, keys: Iterable[InstanceKey]) -> None:
-        """Choose again which listings to serve for these instances, and notify the listeners of changes."""
+        """Update what clients see for these service instances, and notify the listeners of changes."""
         name, changed = service.name, []
         for key in keys:
             new = service.choose(key)
@@ -307,7 +307,7 @@ class Catalog:
             self._spellings[lower] = names
 
     def _find_unused_label(self, name: str) -> str:
-        """Return a free DNS label for a lost member. Unlike `_claim`, this never takes another member's label."""
+        """Return a free DNS label for an unreachable member, without displacing another member."""
         label = zone_label(name)
         while True:
             holder = self.by_label.get(label) or self.lost_by_label.get(label)
@@ -325,7 +325,8 @@ class Catalog:
     def _claim(self, host: CatalogNode, label: str) -> None:
         """Assign a DNS label to a member.
 
-        In a conflict, the member named like the label wins, or else the first by name.
+        If two members want the same label, the member whose node name is exactly that label wins. Otherwise, the
+        alphabetically first member wins.
         """
         relabeled = [host]
         while (holder := self.by_label.get(label)) is not None:
@@ -374,7 +375,7 @@ def _put(listings: dict[InstanceKey, Listing], key: InstanceKey, listing: Listin
 
 
 def _describe(listing: Listing) -> tuple[object, ...]:
-    """Return the fields of an instance that clients see, other than its key."""
+    """Return the fields to compare when deciding whether a service instance has changed."""
     return listing.state, listing.port, listing.own_address, listing.details
 
 

@@ -1,7 +1,7 @@
-"""What the catalog holds: members, their instances, and the answer for each service.
+"""The data structures that represent members, services and service instances in the discovery catalog.
 
-A cluster can have tens of thousands of instances, whose tags, meta and checks would take twice the memory as objects.
-So a `Listing` keeps them encoded, and has as fields only what DNS and the choice of an answer need.
+A cluster can have tens of thousands of instances. A `Listing` keeps tags, metadata and checks encoded, which halves
+their memory use. Only the fields needed for DNS and for selecting instances are decoded.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ class CatalogNode(Struct, eq=False):
     serial: int
     """A number that is unique among all nodes and listings, for the cache in `serfmp.discovery.http.bodies`."""
     label: str = ""
-    """The member's unique DNS label. Only live members and the entries of lost members have one."""
+    """The member's unique DNS label. Empty unless the member is alive or presumed partitioned."""
     keys: tuple[InstanceKey, ...] = ()
     """The keys of the member's service instances."""
     json: bytes = b""
-    """The member's cached JSON for our own endpoints; empty until first encoded."""
+    """The member's cached JSON for the `/members` and `/events` endpoints. Empty until first encoded."""
 
     @property
     def address_text(self) -> str:
@@ -73,13 +73,16 @@ class Listing(Struct, eq=False, gc=False):
     own_address: str
     """An IP address or a host name. Empty if the instance has the address of its node."""
     details: bytes
-    """Tags, meta, checks and the like, from `encode_details`. Empty for an instance advertised only in a node tag."""
+    """The instance's tags, metadata, checks and other details, from `encode_details`.
+
+    Empty if only a `svc.NAME` node tag defines the instance.
+    """
     host: CatalogNode
     serial: int
     order: int
-    """The instance's stable sort key. It differs between agents, so that their truncated answers differ."""
+    """A stable sort key. It differs between agents, so that truncated DNS answers still spread the load."""
     lost: LostMember | None = None
-    """Set if the instance is that of a lost member."""
+    """The unreachable member that last advertised this instance. None if the listing comes from current data."""
     srv: bytes = b""
     """The instance's cached SRV record; empty until first encoded."""
 
@@ -90,12 +93,12 @@ class Listing(Struct, eq=False, gc=False):
 
     @property
     def tags(self) -> Sequence[str]:
-        """The instance's service tags. An instance advertised only in a node tag uses its node's tags instead."""
+        """The instance's service tags. Instances defined only by a `svc.` tag inherit the node's tags."""
         return _HEADING.decode(self.details).tags if self.details else tag_texts(self.host.member.tags)
 
     @property
     def weight(self) -> int:
-        """The instance's weight in its current state."""
+        """The instance's current load balancing weight."""
         passing, warning = _HEADING.decode(self.details).weights if self.details else (1, 1)
         return warning if self.state is ServiceState.WARNING else passing
 
@@ -106,7 +109,7 @@ class Listing(Struct, eq=False, gc=False):
 
     @property
     def instance(self) -> Instance:
-        """The instance with all fields. It is decoded for each use."""
+        """The listing converted to an `Instance`. It is decoded on every access."""
         service, node, id = self.key
         address = self.own_address or self.host.address_text
         if not self.details:
@@ -130,7 +133,10 @@ class Listing(Struct, eq=False, gc=False):
         )
 
     def has_tags(self, wanted: set[str]) -> bool:
-        """Return whether the instance has all wanted tags. Its own tags ignore case, as in Consul; node tags do not."""
+        """Return whether the instance has all the tags in `wanted`, ignoring case as Consul does.
+
+        An instance advertised only by a `svc.` tag inherits its node's tags, which are matched case-sensitively.
+        """
         if not self.details:
             return wanted <= set(self.tags)
         return {tag.lower() for tag in wanted} <= {tag.lower() for tag in self.tags}
@@ -142,7 +148,7 @@ class ListedService(Struct, eq=False):
     name: str
     index: int
     listings: dict[InstanceKey, Listing] = field(default_factory=dict)
-    """The instances served to clients, chosen from `known` and `lost`."""
+    """The instances that clients see, which may include stale ones during a partition."""
     known: dict[InstanceKey, Listing] = field(default_factory=dict)
     lost: dict[InstanceKey, Listing] = field(default_factory=dict)
     usable: int = 0
@@ -163,7 +169,7 @@ class ListedService(Struct, eq=False):
         return self.selected[usable]
 
     def choose(self, key: InstanceKey) -> Listing | None:
-        """Return the listing to serve for an instance: the current one, the stale one, or None."""
+        """Return an instance as clients should see it, or None. In a partition, this may be its last known state."""
         known, old = self.known.get(key), self.lost.get(key)
         if old is None or old.lost is None:
             return known
@@ -174,7 +180,7 @@ class ListedService(Struct, eq=False):
 
 
 def tag_texts(tags: Mapping[str, str]) -> list[str]:
-    """Return a member's tags as `key=value`, except its service, record and drain tags."""
+    """Format a member's tags as `key=value`, omitting `svc.*`, `svc-record` and `drain`."""
     return [f"{key}={value}" for key, value in ordinary_tags(tags).items()]
 
 

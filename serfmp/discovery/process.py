@@ -1,10 +1,11 @@
 """The discovery process: serves DNS and HTTP from a replica of the detector's members and key-value store.
 
-The timeline is the only state that it owns. The supervisor holds its sockets, and a restarted process reads them only
-when its replica is complete. So during a restart, requests wait in the kernel and then get the right answer.
+The only state that it owns is the web UI's event history. The supervisor holds its sockets, and a restarted process
+reads them only when its replica is complete. So during a restart, requests wait in the kernel and then get the right
+answer.
 
-A new agent knows only itself, and clients would drop all their servers for such a list. So the detector also sends
-whether its view is current, and the members that it has lost (`serfmp.model.services.answers`).
+A new agent knows only itself, so its answers could make load balancers drop healthy backends. The detector therefore
+also sends whether its view is current, and which members recently failed (`serfmp.model.services.answers`).
 """
 
 from __future__ import annotations
@@ -40,14 +41,14 @@ CUT_ANSWER_LINES: Final = 20
 """Maximum number of log lines about truncated DNS answers in 10 s."""
 
 LAST_REQUEST_S: Final = 0.25
-"""At shutdown, a client's request is still answered for this many seconds after it connected."""
+"""At shutdown, connections younger than this many seconds still get their request answered."""
 
 REJOIN_S: Final = 1.0
-"""Maximum seconds for which requests wait after a restart of the agent, until it knows its members again."""
+"""Maximum seconds to delay requests while a restarted agent rediscovers its members."""
 
 
 class Discovery:
-    """Fills the catalog, and starts the servers when it is complete."""
+    """Loads the members and services, then starts the DNS and HTTP servers."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
@@ -71,7 +72,7 @@ class Discovery:
         self._api: HttpApi | None = None
         self._has_members = False
         self._may_serve = False
-        """Whether the servers have not started yet, and are waiting only for the join."""
+        """Whether the DNS and HTTP servers are ready to start, and only waiting for the agent to rejoin its cluster."""
         self._listeners: list[Listener] = []
         child.on(frames.Stop, self._on_stop)
         self._detector = DetectorChannel(
@@ -88,7 +89,7 @@ class Discovery:
     def _on_stop(self, stop: frames.Stop) -> None:
         """Stop accepting connections, and exit after a grace period for clients that just connected.
 
-        Later clients wait in the listen backlog, perhaps for the restarted agent.
+        If the agent is restarting, new connections wait in the listen backlog.
         """
         loop = self._child.loop
         self._may_serve = False
@@ -135,9 +136,9 @@ class Discovery:
             self._api.values.update(key, None if entry is None else entry.value)
 
     def _start(self) -> None:
-        """Report readiness and start serving. After an agent restart, serving waits up to `REJOIN_S` for the join.
+        """Report readiness and start the servers, once the initial cluster state has loaded.
 
-        Called once the detector has sent its last table, the member list.
+        After an agent restart, the servers first wait up to `REJOIN_S` for the agent to rejoin.
         """
         if self._has_members:
             return

@@ -1,7 +1,7 @@
-"""Keeps the catalog's estimates of the distance to the nodes with services, so that no answer waits for the detector.
+"""Prefetches round-trip time estimates for service hosts, so that DNS and HTTP lookups never wait for them.
 
-The detector computes them from network coordinates, which change slowly. Estimates for new nodes are requested
-immediately, the others in rotation, and there is one request at a time.
+The detector computes the estimates from network coordinates, which change slowly. A new node's estimate is fetched
+immediately, and existing estimates are refreshed round-robin. Only one request is in flight at a time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from serfmp.process.detector_channel import DetectorChannel
 from serfmp.process.loop import Loop
 
 REFRESH_PERIOD: Final = 2.0
-"""Seconds between requests that refresh existing estimates."""
+"""Seconds between refreshes of round-trip time estimates."""
 
 NODES_PER_REQUEST: Final = 256
 """Number of nodes per request for round-trip estimates. The detector needs about a millisecond for them."""
@@ -31,7 +31,7 @@ class RoundTrips:
         self._catalog = catalog
         self._new: dict[str, None] = {}
         self._rotation: dict[str, None] = {}
-        """Nodes with services, the node with the oldest estimate first."""
+        """A queue of the nodes that offer services. The node with the oldest round-trip estimate comes first."""
         self._is_asking = False
         catalog.on_listing.append(self._on_listing)
         loop.call_every(REFRESH_PERIOD, lambda: self._ask(self._rotation))

@@ -1,4 +1,1 @@
-"""The Consul-compatible HTTP API.
-
-`writes` passes registrations to the detector, and `local` lets clients read them back.
-"""
+"""The Consul-compatible HTTP API for service discovery and registration."""

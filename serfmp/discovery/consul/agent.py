@@ -16,7 +16,7 @@ from serfmp.model.services.instances import ordinary_tags
 from serfmp.wire.address import join_host_port
 
 CONSUL_VERSION: Final = "1.8.0"
-"""The version of Consul that the agent reports. Nomad places no job with a service on a node with a lower version."""
+"""The Consul version that the agent claims to be. Nomad needs at least this version to schedule jobs with services."""
 
 _VERSION_FIELDS: Final = ("ProtocolMin", "ProtocolMax", "ProtocolCur", "DelegateMin", "DelegateMax", "DelegateCur")
 
@@ -29,7 +29,7 @@ class ConsulAgentRoutes:
         self._bodies = bodies
 
     def describe(self, request: HttpRequest, _rest: str) -> HttpResponse:
-        """Return the local node. Clients read the name of the datacenter here."""
+        """Answer `/v1/agent/self` with this agent's name, datacenter and version."""
         ConsulQuery(request, self._catalog)
         host = self._catalog.hosts[self._catalog.local]
         body = {
@@ -50,7 +50,10 @@ class ConsulAgentRoutes:
         return json_response(to_json(body))
 
     def members(self, request: HttpRequest, _rest: str) -> HttpResponse:
-        """Return the members in any state. There are no segments, and no members in other datacenters."""
+        """List all members, whatever their status.
+
+        serfmp lacks Consul's network segments and WAN federation, so requests for those get an empty list.
+        """
         options = ConsulQuery(request, self._catalog, "segment", "wan").options
         require_members(self._catalog)
         if options.flag("wan") or options.text("segment") not in {"", "_all"}:
@@ -59,12 +62,15 @@ class ConsulAgentRoutes:
         return json_response(body, *doubt_headers(self._catalog))
 
     def leader(self, request: HttpRequest, _rest: str) -> HttpResponse:
-        """Return the agent itself. There is no leader, but clients take an empty answer for an outage."""
+        """Report this agent's address as the leader.
+
+        serfmp has no leader, but without one, clients assume an outage.
+        """
         ConsulQuery(request, self._catalog)
         return json_response(to_json(self._own_address()))
 
     def peers(self, request: HttpRequest, _rest: str) -> HttpResponse:
-        """Return a list with the agent itself."""
+        """Return Consul's list of server addresses, which here contains only this agent."""
         ConsulQuery(request, self._catalog)
         return json_response(to_json([self._own_address()]))
 

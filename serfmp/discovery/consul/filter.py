@@ -5,8 +5,8 @@
 Each has a negative form: `!=`, `not contains`, `not in`, `is not empty` and `not matches`. For a key that a map lacks,
 only the negative forms and `is empty` hold. A list field, such as `Checks.Status`, matches if any element does.
 
-An expression is checked against the *shape* of the route's objects before it is evaluated. Otherwise a misspelled field
-would select nothing, and the client would drop all its servers.
+Field names are validated against the endpoint's schema (its *shape*). Otherwise a typo would silently match nothing,
+and could empty a load balancer.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _WORD: Final = re.compile(rf"\s*({_QUOTED}|[=!]=|[()]|[\w./:-]+(?:\[\s*(?:{_QUOT
 
 
 def parse_filter(text: str, shape: Shape) -> Test:
-    """Return a function that says whether an object of this shape matches. Raise `RequestError`."""
+    """Compile a Consul filter expression into a predicate. Raise `RequestError` if it is invalid or unsupported."""
     try:
         return _Parser(text, shape).parse()
     except UserError as error:
@@ -146,7 +146,7 @@ def _unquote(word: str) -> str:
 
 
 def _find_shape(field: str, path: Sequence[str], shape: Shape) -> tuple[Shape, bool]:
-    """Return the shape of a field, and whether its path includes a map key."""
+    """Look up a field's type in the schema `shape`. Also return whether the field is in a free-form map like `Meta`."""
     is_in_map = False
     for step in path:
         if isinstance(shape, Sequence):
@@ -161,7 +161,7 @@ def _find_shape(field: str, path: Sequence[str], shape: Shape) -> tuple[Shape, b
 
 
 def _make_test(field: str, shape: Shape, operator: str, value: str) -> Test:
-    """Return a predicate that applies the comparison, without negation, to the field's value."""
+    """Return a predicate for one comparison, such as `Port == 80`. The caller handles negation."""
     is_map = isinstance(shape, Mapping) and "*" in shape
     if operator == "is empty" and (shape is str or is_map or isinstance(shape, Sequence)):
         return _is_empty
@@ -188,7 +188,7 @@ def _negate(test: Test, found: object) -> bool:
 
 
 def _test_field(path: Sequence[str], test: Test, absent: object, found: object) -> bool:
-    """Apply a test to a field of `found`, or to `absent` if it has no such field."""
+    """Call `test` on the value at `path` within `found`. If the path does not exist, call `test(absent)` instead."""
     if not path:
         return test(found)
     if isinstance(found, list):

@@ -1,7 +1,7 @@
 """Serves the key-value store, read-only, at Consul's `/v1/kv`.
 
-The index of a key is the catalog's index at the moment when this process learned of its last change. The version of an
-entry cannot be used: a merge can bring an old version of one key, which must still raise the index of its prefix.
+Blocking queries need an index that grows with every change. Entry versions can arrive out of order, so this process
+assigns its own index to each write that it receives.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def require_sure(doubt: ValuesDoubt, *, is_empty: bool, is_list: bool) -> None:
 
 
 def _cut(keys: list[str], start: int, separator: str) -> list[str]:
-    """Truncate each key after the first separator from `start` on, as if it were a directory."""
+    """Collapse keys into directories, so that `a/b` becomes `a/`. Separators before index `start` are ignored."""
     if not separator:
         return keys
     ends = [(key, key.find(separator, start)) for key in keys]

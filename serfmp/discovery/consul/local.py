@@ -1,7 +1,7 @@
-"""Consul's routes that read the instances of the local node: `/v1/agent/services`, `checks`, `service/ID` and `health`.
+"""Consul's read endpoints for local instances: `/v1/agent/services`, `checks`, `service/ID` and `health`.
 
-Nomad compares these answers with what it has written, and repairs each difference. The local member's record is updated
-before the writer gets its response (`Replica.own_record`).
+Nomad reads its registrations back and repairs any difference. So a registration must be visible here before it is
+acknowledged (`Replica.own_record`).
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ class LocalRoutes:
         return json_response(to_json({service["ID"]: service for service in services}))
 
     def checks(self, request: HttpRequest, _rest: str) -> HttpResponse:
-        """Return the checks by ID."""
+        """Return the local node's health checks, keyed by check ID."""
         selection = Selection(ConsulQuery(request, self._catalog, "filter").options, objects.CHECK_SHAPE)
         checks = [check for instance in self._instances().values() for check in self._check_fields(instance)]
         checks += objects.drain_checks(self._catalog.hosts[self._catalog.local])
         return json_response(to_json({check["CheckID"]: check for check in selection.keep(checks)}))
 
     def service(self, request: HttpRequest, id: str) -> HttpResponse:
-        """Return one instance."""
+        """Return the local service instance with the given ID."""
         ConsulQuery(request, self._catalog)
         return json_response(to_json(self._service_fields(self._require(id))))
 
@@ -64,14 +64,14 @@ class LocalRoutes:
         return replace(json_response(to_json(fields)), status=status)
 
     def health_by_name(self, request: HttpRequest, name: str) -> HttpResponse:
-        """Return the instances of a service with their checks, and with the status of the worst instance."""
+        """Return a service's local instances and their checks. The HTTP status reflects the least healthy instance."""
         ConsulQuery(request, self._catalog)
         found = [self._health(one) for one in self._instances().values() if one.service == name.lower()]
         status = max((status for status, _ in found), default=404)
         return replace(json_response(to_json([fields for _, fields in found])), status=status)
 
     def configured(self) -> dict[str, Instance]:
-        """Return the instances from the configuration and from the node's tags, by ID."""
+        """Return the service instances defined in the configuration or by `svc.NAME` node tags, by ID."""
         ids = {service.id for service in self._child.config.services}
         announced = instances_of(self._catalog.hosts[self._catalog.local].member)
         return {one.id: one for one in announced if one.id in ids or not one.is_recorded}

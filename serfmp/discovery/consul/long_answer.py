@@ -18,7 +18,7 @@ _WAIT: Final = Wait("long answer", 60.0)
 
 
 class LongAnswer:
-    """Builds one large HTTP response at a time, in steps. `wake(topic)` resumes the waiting requests afterwards."""
+    """Builds one large HTTP response at a time, in steps. Calls `wake` when the response is ready."""
 
     def __init__(self, loop: Loop, wake: Callable[[str], None]) -> None:
         self._loop = loop
@@ -27,9 +27,9 @@ class LongAnswer:
         self._requests: list[HttpRequest] = []
 
     def request(self, request: HttpRequest, key: str, index: int, steps: Iterator[bytes]) -> HttpResponse | Wait:
-        """Return the response if the first of `steps` completes it, otherwise a `Wait`.
+        """Start building a response from `steps`, and return a `Wait` unless one step is enough.
 
-        After the wait, `request.result` holds the response, or the caller must call again.
+        After the wait, `request.result` holds the response if it is ready. Otherwise, call this method again.
         """
         if not self._requests:
             if body := next(steps):

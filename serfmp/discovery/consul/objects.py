@@ -1,8 +1,7 @@
-"""Nodes, instances and checks with the fields that Consul gives them.
+"""Converts nodes, service instances and health checks to Consul's JSON format.
 
-An instance from a record looks as it would in Consul. An instance advertised only in a node tag has no details of its
-own: it has the name of its service as ID, the tags of its node as `key=value`, and one check, which reflects the
-instance's state.
+A service advertised only by a node tag, such as `svc.web=80`, lacks most fields. The service name then serves as the
+ID, node tags become `key=value` service tags, and one synthetic check reports the state.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ CHECK_SHAPE: Final[Mapping[str, Shape]] = {
 HEALTH_SHAPE: Final[Shape] = {"Node": NODE_SHAPE, "Service": SERVICE_SHAPE, "Checks": [CHECK_SHAPE]}
 
 _FLAT_NAMES: Final = {"Service": "ServiceName"}
-"""The fields of an instance whose name in the catalog is not simply prefixed with `Service`."""
+"""Exceptions to the rule that Consul's catalog prefixes instance field names with `Service`."""
 CATALOG_SHAPE: Final[Shape] = {
     **{"NodeMeta" if key == "Meta" else key: shape for key, shape in NODE_SHAPE.items()},
     **{_FLAT_NAMES.get(key, f"Service{key}"): shape for key, shape in SERVICE_SHAPE.items()},
@@ -77,7 +76,7 @@ def node_fields(host: CatalogNode, datacenter: str, meta_key: str = "Meta") -> F
 
 
 def service_fields(instance: Instance, host: CatalogNode) -> Fields:
-    """Return an instance as the `Service` of a node."""
+    """Convert a service instance to Consul's `Service` JSON object."""
     fields: Fields = {
         "ID": instance.id,
         "Service": instance.name,
@@ -95,7 +94,7 @@ def service_fields(instance: Instance, host: CatalogNode) -> Fields:
 
 
 def health_fields(listing: Listing, datacenter: str) -> Fields:
-    """Return an instance with its node and all checks that decide whether it is used."""
+    """Return one `/v1/health/service` entry: an instance, its node and their checks."""
     instance, host = listing.instance, listing.host
     checks = service_checks(instance, host)
     # Consul lists the node check first, but programs rely on `Checks[0]` for an instance advertised only in a tag.

@@ -24,7 +24,7 @@ from serfmp.text.durations import parse_duration
 from serfmp.text.escaping import visible
 
 WAIT_LIMIT: Final[Annotated[float, Bound("the client gets the unchanged answer")]] = 600.0
-"""Maximum seconds of a blocking query."""
+"""Maximum duration of a blocking query, in seconds."""
 
 DEFAULT_WAIT: Final = 300.0
 
@@ -40,7 +40,7 @@ _parse_wait: Final = lru_cache(maxsize=16)(parse_duration)
 
 
 class ConsulQuery:
-    """A request's query parameters, including `index` and `wait`. `own` lists the endpoint's additional parameters."""
+    """Parses Consul's standard query parameters. Pass the names of any endpoint-specific parameters as `own`."""
 
     def __init__(self, request: HttpRequest, catalog: Catalog, *own: str) -> None:
         self.options = options = QueryOptions(request.query, _COMMON.union(own))
@@ -67,9 +67,10 @@ class ConsulQuery:
     def answer(
         self, topic: str, index: int, build: Callable[[], HttpResponse | Wait], waits_from: int | None = None
     ) -> HttpResponse | Wait:
-        """Return a `Wait` on `topic` if the client's index equals `index`, or lies between `waits_from` and `index`.
+        """Answer a Consul blocking query, or return a `Wait` on `topic` if the client already has the current data.
 
-        Otherwise return the response with Consul's headers.
+        `index` is the data's current version. If `waits_from` is given, all versions from there up to `index` count as
+        current.
         """
         if (waits_from or index) <= self._known_index <= index:
             return Wait(topic, self._seconds, is_for_change=True)
@@ -105,5 +106,5 @@ class Selection:
         return objects if self.test is None else list(filter(self.test, objects))
 
     def encode(self, host: CatalogNode, objects: list[Fields]) -> bytes:
-        """Encode a member's matching objects as comma-separated JSON, for inclusion in an array."""
+        """Apply the request's filters to `host` and its `objects`, and encode the matches as comma-separated JSON."""
         return b",".join(map(to_json, self.keep(objects))) if self.has_node(host) else b""

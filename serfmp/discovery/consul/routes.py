@@ -1,7 +1,7 @@
 """Consul's routes for the catalog and for health, for clients such as Traefik, Prometheus and py-consul.
 
-`objects` has the fields of the answers, and `query` the parameters. Each answer has a *topic*, for which blocking
-queries wait: one for each service, one for the nodes, and two for all services together.
+The `objects` module builds responses, and the `query` module parses parameters. A blocking query waits on a *topic*,
+which names the data that it watches, such as one service or the node list.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class ConsulRoutes:
         self._wake = wake
         self._long_answer = LongAnswer(loop, wake)
         self._released_index = catalog.services_index
-        """The catalog index when blocking queries for all checks were last woken. Clients that have it keep waiting."""
+        """The catalog version at which blocking `/v1/health/state` queries were last woken."""
         self._released_at = -inf
         self._is_release_due = False
         catalog.on_host.append(self._on_host)
@@ -198,7 +198,7 @@ class ConsulRoutes:
     # --- one node -----------------------------------------------------------------------------------------------------
 
     def node(self, request: HttpRequest, name: str) -> HttpResponse | Wait:
-        """Return a node with its instances by ID, or null."""
+        """Return a node and its service instances, keyed by ID. An unknown node gives null."""
 
         def describe(host: CatalogNode, selection: Selection) -> object:
             services = {str(fields["ID"]): fields for fields in self._node_services(host, selection)}
@@ -207,7 +207,7 @@ class ConsulRoutes:
         return self._answer_node(request, name, objects.SERVICE_SHAPE, describe, None)
 
     def node_services(self, request: HttpRequest, name: str) -> HttpResponse | Wait:
-        """Return a node with the list of its instances."""
+        """Return a node and a list of its service instances."""
 
         def describe(host: CatalogNode, selection: Selection) -> object:
             services = self._node_services(host, selection)

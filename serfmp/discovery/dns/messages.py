@@ -1,9 +1,9 @@
 """Reads DNS questions and encodes records (RFC 1035; EDNS: RFC 6891; SRV: RFC 2782).
 
-Names stay in their wire form: each label follows its length, and a zero byte ends the name. `bytes.lower` does not
-change the lengths, because they are below the code of `A`.
+Names stay in wire format: length-prefixed labels, followed by a zero byte. Calling `bytes.lower` on such a name is
+safe, because a length byte is at most 63 and cannot be mistaken for an uppercase letter.
 
-dnspython is not used: it needs 13 MB, and about 20 times as long for an answer.
+dnspython is not used, because it needs 13 MB and takes about 20 times as long to answer a query.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ QUERY_LIMIT: Final[Annotated[int, Bound("the answer is FORMERR", "serfmp.dns.mal
 
 HEADER_SIZE: Final = 12
 PLAIN_SIZE: Final = 512
-"""Bytes of a UDP answer that every client accepts."""
+"""Maximum size in bytes of a UDP response to a client that does not use EDNS."""
 NAME_SIZE: Final = 255
 
 A, CNAME, SOA, PTR, TXT, AAAA, SRV, OPT, IXFR, AXFR, ANY = 1, 5, 6, 12, 16, 28, 33, 41, 251, 252, 255
@@ -34,7 +34,7 @@ RESPONSE, OPCODE, AUTHORITATIVE, TRUNCATED = 0x8000, 0x7800, 0x0400, 0x0200
 ECHOED: Final = OPCODE | 0x0110
 """Flags that an answer copies: the opcode, "recursion desired" and "checking disabled"."""
 DNSSEC_OK: Final = 0x8000
-"""The flag of EDNS that an answer copies (RFC 3225)."""
+"""The EDNS DO bit, which a response copies from the query (RFC 3225)."""
 
 HEADER: Final = struct.Struct(">6H")
 """ID, flags, and the numbers of questions, answers, authority records and additional records."""

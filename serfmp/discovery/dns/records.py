@@ -1,12 +1,12 @@
 """Encodes the DNS records for the instances of a service.
 
-The records refer to the asked name by a pointer, so an answer is the header, the question as it was sent, and as many
-of these records as fit.
+The records refer to the queried name by a compression pointer, so an answer is the header, the question as it was sent,
+and as many of these records as fit.
 
 | an instance has             | its SRV target          | A and AAAA                                    |
 | the address of its node     | `LABEL.node.DOMAIN`     | that address                                  |
 | an IP address of its own    | `HEX.addr.DOMAIN`       | that address                                  |
-| a host name                 | that name               | a CNAME, unless another one has an IP address |
+| a host name                 | that name               | a CNAME, if no instance has an IP address     |
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Lack(Enum):
 
 
 class RecordSet:
-    """The encoded answer and additional records for one question. `service` is empty unless a service was queried."""
+    """The encoded DNS records that answer one question. `service` is empty unless a service was queried."""
 
     __slots__ = ("_data", "_ends", "_rotates", "_turn", "count", "is_srv", "lack", "service", "size")
 

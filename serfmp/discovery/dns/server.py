@@ -32,7 +32,7 @@ TURN_TIME: Final = 0.01
 """Seconds per loop iteration spent on UDP queries. The remaining queries wait."""
 
 QUERIES_PER_CHECK: Final = 16
-"""Number of UDP queries between two readings of the clock."""
+"""Number of UDP queries to answer before checking again whether the `TURN_TIME` budget is used up."""
 
 ACCEPTS_PER_ITERATION: Final = 16
 
@@ -42,7 +42,7 @@ def _is_loopback(host: str) -> bool:
 
 
 class DnsDatagrams:
-    """The server on a bound UDP socket."""
+    """A DNS server that answers queries on an already bound UDP socket."""
 
     def __init__(self, loop: Loop, sock: socket.socket, zone: Zone, counters: Counter[str]) -> None:
         self._loop = loop

@@ -1,16 +1,18 @@
 """Answers DNS questions about the services and nodes of the catalog.
 
-    [TAG.]NAME.service.DOMAIN, _NAME._TAG.service.DOMAIN     the usable instances; the tag `tcp` stands for all here
-    [TAG.]NAME.near.DOMAIN, _NAME._TAG.near.DOMAIN           the same by distance
-    NAME.node.DOMAIN, LABEL.node.DOMAIN, reverse names       members that are alive
+    [TAG.]NAME.service.DOMAIN, _NAME._TAG.service.DOMAIN     the usable instances; `_tcp` matches every instance
+    [TAG.]NAME.near.DOMAIN, _NAME._TAG.near.DOMAIN           the usable instances, nearest first
+    NAME.node.DOMAIN, LABEL.node.DOMAIN, PTR questions       members that are alive
     HEX.addr.DOMAIN                                          an address that is the target of an SRV record
 
-The name of the datacenter may precede the domain. The records of a service (`records`) are cached, by name and type,
-until the service changes.
+LABEL is a node name made safe for DNS, and HEX a hexadecimal IP address. The datacenter name may precede the domain. A
+service's DNS records are cached, by name and type, until the service changes.
 
-A truncated (*cut*) answer always has the same subset of instances. With a random subset, haproxy would replace servers
-at each query. dnsmasq and haproxy discard addresses that come with the TC flag, so truncated A and AAAA answers omit
-it. RFC 2181, section 9, would require the flag, but some instances serve a client better than none.
+A response that is too large is always truncated to the same subset of instances. With a random subset, haproxy would
+replace servers at each query.
+
+Truncated A and AAAA responses do not set the TC (truncated) flag, although RFC 2181, section 9, requires it. dnsmasq
+and haproxy discard addresses that come with that flag, and a partial list is more useful than none.
 """
 
 from __future__ import annotations
@@ -34,7 +36,10 @@ NETWORK_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.trunca
 """Maximum bytes of a DNS answer over UDP to another host. Networks lose the fragments of longer ones."""
 
 LOOPBACK_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncated")]] = 32768
-"""Maximum bytes of a DNS answer over UDP to a client on loopback. This fits 200 instances with the longest labels."""
+"""Maximum bytes of a DNS answer over UDP to a client on loopback.
+
+The limit is chosen to fit 200 service instances, even if their node names have the maximum length.
+"""
 
 STREAM_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncated")]] = 65535
 """Maximum bytes of a DNS answer over TCP."""
@@ -89,7 +94,7 @@ class Zone:
         self._kept: dict[tuple[bytes, int], RecordSet] = {}
         """Cached DNS records of services, by name and type."""
         self._kept_keys: dict[tuple[str, bool], list[tuple[bytes, int]]] = {}
-        """The keys of `_kept`, grouped by service and by whether the records are sorted by distance."""
+        """The DNS cache keys to invalidate for each `(service, sorted by distance)` pair."""
         catalog.on_listing.append(self._on_listing)
         catalog.on_round_trips.append(self._on_round_trips)
 
@@ -186,7 +191,7 @@ class Zone:
         return dns.NOERROR, records
 
     def _find(self, name: bytes, kind: int) -> RecordSet | None:
-        """Return the records of a name in the domain, or None if the name is nonexistent or unknown."""
+        """Return a name's DNS records, or None if the response must be NXDOMAIN or SERVFAIL."""
         labels = dns.split_name(name)[: -self._domain_labels]
         if not labels:
             return RecordSet([self._soa(name)]) if kind in {dns.SOA, dns.ANY} else _NO_RECORDS

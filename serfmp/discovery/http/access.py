@@ -5,7 +5,8 @@ neither, `http_addr` must be loopback or a unix socket, and `Host` must be an IP
 rebinding. Unix sockets and HTTP/1.0 skip the `Host` check: browsers use neither, and nginx proxies with HTTP/1.0 and an
 arbitrary `Host`.
 
-With any token in the configuration, registering needs a token: a proxy for the web UI connects from loopback too.
+If any token is configured, registering a service requires one even from loopback, because a local proxy may be
+forwarding remote requests.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ class Access:
         self.protects_reads = Purpose.READ not in self._open
 
     def require_page(self, request: HttpRequest) -> None:
-        """Authorize a request that needs no token. If reads need no token either, validate the `Host` header."""
+        """Check the `Host` header of a token-free endpoint, to prevent DNS rebinding.
+
+        The check is unnecessary if reading the API requires a token.
+        """
         if not self.protects_reads:
             self._require_own_host(request)
 
@@ -74,7 +78,7 @@ class Access:
             raise RequestError(403, text)
 
     def require_command(self, request: HttpRequest) -> None:
-        """Raise `RequestError` unless the client is local and may control the agent, as a drain requires."""
+        """Raise `RequestError` unless the client is local and may control the agent."""
         # Without rpc_auth no token would help, so the error must not ask for one.
         is_possible = Purpose.CONTROL in self._open | self._tokens.protected
         may_command = is_possible and Purpose.CONTROL in self._authenticate(request, Purpose.CONTROL, "rpc_auth")
@@ -86,9 +90,10 @@ class Access:
             raise RequestError(403, f"Permission denied: {rule} Alternatively, run serfmp drain.")
 
     def _authenticate(self, request: HttpRequest, wanted: Purpose, settings: str) -> Purpose:
-        """Return what the client may do.
+        """Return the permissions of the client that sent `request`.
 
-        Its tokens are checked only if `wanted` requires one. `settings` names the token settings for error messages.
+        `wanted` is the permission that the endpoint needs. If anonymous clients have that permission, tokens are not
+        checked. `settings` names the token settings for error messages.
         """
         if wanted in self._open:
             self._require_own_host(request)

@@ -80,7 +80,7 @@ def split_query(query: str) -> list[tuple[str, str]]:
 
 
 def validate_service_name(name: str) -> str:
-    """Return a name in lower case, as the catalog has it. Raise `RequestError` if no service can have it."""
+    """Return a service name in lower case. Raise `RequestError` if the name is invalid."""
     if not is_offered_name(name):
         raise RequestError(400, f"Invalid service name '{visible(name)}': it must be {NAME_RULE}.")
     return name.lower()
@@ -99,7 +99,10 @@ def require_members(catalog: Catalog) -> None:
 
 
 def require_names(catalog: Catalog) -> None:
-    """Raise `RequestError` if the agent may not know all services, because clients would drop the unlisted ones."""
+    """Raise `RequestError` (503) if the agent's list of services may be incomplete.
+
+    Clients would treat any omitted service as deleted.
+    """
     if not catalog.completeness.allows(Claim.ALL_SERVICES):
         raise _unsure(catalog)
 
@@ -107,9 +110,10 @@ def require_names(catalog: Catalog) -> None:
 def require_evidence(
     catalog: Catalog, service: str | None, body: bytes, matches: Callable[[Listing], object] | None = None
 ) -> bytes:
-    """Return `body`, the JSON for one service or all.
+    """Return the service lookup result `body` unchanged.
 
-    Raise `RequestError` if it may be empty only because the agent's view is stale.
+    Raise `RequestError` (503) if the result is empty and the agent's data cannot be trusted. A `service` of None means
+    all services.
     """
     if body in _EMPTY and not catalog.may_deny(service, matches):
         raise _unsure(catalog)

@@ -1,8 +1,8 @@
-"""Caches HTTP response bodies. All clients that waited for a change share a body.
+"""Caches HTTP response bodies, so that identical requests share one body.
 
-Each change of the catalog makes all bodies outdated. Most are lists in which few parts change at a time, so an outdated
-list is kept, too: its successor copies the parts whose *serial* is the same, and only the others are encoded. No part
-is stored outside of these bodies, and so one limit covers all that was encoded.
+Each change of the catalog makes all bodies outdated. Most are lists in which few items change, so outdated bodies are
+kept for reuse: only items with a new version number (*serial*) are encoded again. Items are cached nowhere else, so the
+cache's size limit bounds their memory.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ CACHE_LIMIT: Final[Annotated[int, Bound("the one that is unused for longest is d
 """Maximum bytes of cached HTTP response bodies. The newest body is kept even if it alone exceeds this."""
 
 PARTS_PER_STEP: Final = 256
-"""Number of list items encoded per `join_in_steps` step, in a few milliseconds. Cached ones take a tenth of that."""
+"""Number of list items that `join_in_steps` encodes per step, chosen so that a step takes a few milliseconds."""
 
 _ENTRY_SIZE: Final = 512
 """Overhead of a cache entry in bytes, excluding its key, body and offsets."""
@@ -34,7 +34,7 @@ class Part(Protocol):
 
     @property
     def serial(self) -> int:
-        """A version number that changes whenever the item changes."""
+        """A version number that changes whenever this object changes."""
 
 
 _P = TypeVar("_P", bound=Part)
@@ -88,7 +88,10 @@ class BodyCache:
         encode: Callable[[_P], bytes],
         around: tuple[bytes, bytes] = (b"[", b"]"),
     ) -> Iterator[bytes]:
-        """Run `join` in steps: yield b"" after each, and finally the body. The catalog may change between steps."""
+        """Build a response like `join`, but yield b"" regularly so that other work can run.
+
+        The last item is the complete body. Members and services may change between steps.
+        """
         entry, changes = self._entries.get(key) or _Entry(b"", array("Q")), self._changes
         if key not in self._fresh:
             entry = yield from _join(entry, select(), encode, around)
@@ -98,13 +101,16 @@ class BodyCache:
         yield entry.body
 
     def forget(self, key: str) -> None:
-        """Forget one body."""
+        """Evict the response cached under `key`."""
         self._fresh.discard(key)
         if (entry := self._entries.pop(key, None)) is not None:
             self._size -= entry.size(key)
 
     def expire(self) -> None:
-        """Mark all cached bodies as outdated. Lists are kept, so that their unchanged parts can be reused."""
+        """Mark all cached responses as outdated.
+
+        List responses stay in memory, so that their unchanged elements can be reused.
+        """
         for key in list(self._fresh):
             if not self._entries[key].places:
                 self.forget(key)

@@ -29,10 +29,10 @@ FRESH_FOR: Final = 10.0
 """Minimum seconds for which all members' handler reports are cached. Each refresh is a gossiped query."""
 
 SELECTED_FRESH_FOR: Final = 2.5
-"""Like `FRESH_FOR`, for requests that select specific members."""
+"""Minimum seconds to cache handler reports when a request selects specific members."""
 
 RATE: Final = 25
-"""Average member responses per second that refreshing one result may cause. So larger results are cached longer."""
+"""Limits the load on large clusters: a response with N members' reports is cached for at least N / `RATE` seconds."""
 
 
 class HandlerRoute:

@@ -1,8 +1,7 @@
-"""Answers that must be collected from other processes or nodes. All clients share them.
+"""Caches HTTP responses whose data must be fetched from other processes or nodes.
 
-Only a request starts a collection, and only if its key has no fresh result. So ten open web UIs cost as much as one,
-and nothing is collected without a client. A request gets the previous result only if a running collection takes longer
-than `PATIENCE`.
+Data is fetched only when a client requests it and the cached copy is missing or expired. All clients share the cache,
+so ten open web UIs cost as much as one. If a fetch takes longer than `PATIENCE`, the client gets the expired copy.
 """
 
 from __future__ import annotations
@@ -25,10 +24,7 @@ KEPT_FOR: Final = 30.0
 """Seconds for which an expired result is kept, to answer requests while it is refreshed."""
 
 Deliver: TypeAlias = Callable[[Mapping[str, object], float], None]
-"""Callback that receives a collected result.
-
-It takes the fields of the JSON object, and the seconds for which they count as fresh.
-"""
+"""A callback that caches fetched data as an HTTP response: `deliver(json_fields, ttl_seconds)`."""
 
 
 class _Result(Struct):
@@ -38,7 +34,10 @@ class _Result(Struct):
 
 
 class SharedResults:
-    """Caches up to `keys` results of one endpoint. `collect(key, deliver)` must call `deliver` once, or raise."""
+    """Caches up to `keys` results of one HTTP endpoint.
+
+    On a miss, `collect(key, deliver)` fetches the data. It must either raise or call `deliver` exactly once.
+    """
 
     def __init__(
         self, loop: Loop, wake: Callable[[str], None], collect: Callable[[str, Deliver], None], keys: int = 1
@@ -51,9 +50,9 @@ class SharedResults:
         loop.call_every(KEPT_FOR, lambda: self._drop(KEPT_FOR))
 
     def answer(self, request: HttpRequest, key: str = "") -> HttpResponse | Wait:
-        """Return the result, with its timestamp in `at`, or a `Wait`.
+        """Return the cached result, or a `Wait` while it is being refreshed.
 
-        Raise `RequestError` if there is no result yet.
+        Raise `RequestError` if the wait ends without a result, or the cache is full.
         """
         if key not in self._results and len(self._results) >= self._keys:
             self._drop(0.0)

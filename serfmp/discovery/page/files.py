@@ -1,6 +1,7 @@
-"""The web UI's static files. They say nothing about the cluster, so they need no token.
+"""Serves the web UI's static files, which contain no cluster data and therefore need no token.
 
-They are read once, when the process starts: a request never waits for the disk, and its path never names a file.
+All files are loaded at startup. Requests never touch the file system, so they cannot block on the disk or attempt path
+traversal.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _TYPES: Final = {
 
 
 class PageFiles:
-    """The responses for `/`, `/static/NAME` and `/page`, which tells the web UI whether to ask for the token."""
+    """Serves `/`, `/static/NAME` and `/page`. The web UI reads `/page` to learn whether it needs a token."""
 
     listed: Final = ("/", "/page")
     """The paths to list in a 404 response."""

@@ -1,7 +1,6 @@
-"""`/rollouts` and `/rollouts/ID`: asks the nodes for their stored runs, as `serfmp rollout -list` and `-show` do.
+"""Serves rollout history and progress at `/rollouts` and `/rollouts/ID`.
 
-Each refresh is a query that all members pass on, and to which each node with a stored run responds. So the pause
-between two refreshes grows with the number of those nodes.
+Fetching this data takes a cluster-wide query. The more nodes are asked, the longer the result is cached.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ PAUSE: Final = 1.5
 """Minimum seconds between the end of one rollout status refresh and the next."""
 
 RESPONSE_RATE: Final = 20
-"""Average number of node responses per second that refreshing one endpoint may cause."""
+"""Rate limit for polling rollout status, in node responses per second for each endpoint."""
 
 _Fields = Mapping[str, object]
 
@@ -77,7 +76,7 @@ class RolloutRoutes:
         self._followed: dict[str, RolloutProgress] = {}
         """The progress of recently viewed rollouts, cached so that each plan is fetched only once."""
         self._succeeded: dict[str, RolloutSummary] = {}
-        """The rollouts in the previous list that had ended as `ok`."""
+        """The successful rollouts found by the previous refresh of `/rollouts`."""
 
     def answer(self, request: HttpRequest, rollout: str, *, is_latest: bool = False) -> HttpResponse | Wait:
         """Return a rollout's nodes, or the rollout list if the ID is empty.
@@ -91,7 +90,7 @@ class RolloutRoutes:
         )
 
     def on_query(self, update: frames.QueryUpdate) -> None:
-        """Pass a query response to the procedure that sent the query."""
+        """Pass a node's response to the rollout lookup that sent the query."""
         if update.kind == "response" and update.number in self._queries:
             self._queries[update.number].on_answer(update.node, update.payload, False)
 

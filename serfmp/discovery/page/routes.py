@@ -1,6 +1,6 @@
-"""The endpoints that the web UI polls, in addition to `/events`. docs/reference/openapi.yaml describes them.
+"""The endpoints that the web UI polls (docs/reference/openapi.yaml).
 
-Requests go to the detector in small batches, one batch at a time, so that they do not delay its probe acks.
+They fetch data from the detector one small batch at a time, to avoid delaying its probe acks.
 """
 
 from __future__ import annotations
@@ -45,19 +45,16 @@ LOCAL_PERIOD: Final = 0.5
 """Seconds for which local check results and `/why` responses are cached."""
 
 DISTANCE_PERIOD: Final = 1.5
-"""Minimum seconds for which round trips and coordinates count as fresh."""
+"""Seconds to cache round-trip times and network coordinates. Large clusters cache them for longer."""
 
 ROUND_TRIPS_RATE: Final = 1000
 COORDINATES_RATE: Final = 100
-"""Average number of member coordinates fetched from the detector per second.
-
-Each costs as much as ten RTT estimates.
-"""
+"""Maximum member coordinates to fetch per second. They cost ten times more to fetch than round-trip times."""
 
 COORDINATES_AT_ONCE: Final = 32
 
 SHORT_VALUE: Final = 128
-"""Maximum size in bytes of a value whose content the web UI shows. The UI fetches all of them every few seconds."""
+"""Largest value that the web UI displays, in bytes. Kept small because the UI polls every key."""
 
 CHECKS_TIMEOUT: Final = 0.9
 """Seconds to wait for the worker to report its check results."""
@@ -92,7 +89,7 @@ class PageRoutes:
         return self._round_trips.answer(request)
 
     def coordinates(self, request: HttpRequest, _rest: str) -> HttpResponse | Wait:
-        """Return the coordinates of the live members, or of a sample."""
+        """Return the network coordinates of up to `COORDINATES_LIMIT` live members."""
         QueryOptions(request.query, ())
         require_members(self._catalog)
         return self._coordinates.answer(request)
@@ -109,9 +106,9 @@ class PageRoutes:
         return self._checks.answer(request)
 
     def values(self, request: HttpRequest, _rest: str) -> HttpResponse:
-        """List the key-value store, with the content of short values.
+        """List the key-value store's entries, including short values.
 
-        Any client allowed here can also read `/v1/kv`.
+        Showing values is safe, because `/v1/kv` requires the same permission.
         """
         QueryOptions(request.query, ())
         rows = [

@@ -1,4 +1,4 @@
-"""The recent changes of the cluster, as this process has seen them. They are only in its memory."""
+"""Keeps an in-memory history of recent cluster changes for the web UI."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class TimelineEntry(Struct, frozen=True, gc=False):
 
 
 class Timeline:
-    """The entries of the timeline. `clock()` returns seconds since the epoch."""
+    """A history of recent cluster changes and events. `clock()` returns Unix time."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
