@@ -1,4 +1,4 @@
-"""Checks of `serfmp doctor`: of an agent's cluster, of its host, and of whether it can start. They change nothing.
+"""The read-only checks that `serfmp doctor` runs on an agent, its host and its cluster.
 
 `serfmp.cli.commands.doctor.examine` runs them in order. They report `Finding`s.
 

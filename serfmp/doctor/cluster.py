@@ -1,6 +1,6 @@
 """Checks whether gossip reaches the agent and its members: ports, packet size, addresses, names and keys.
 
-Agents of Serf report neither their configuration nor the path of their keyring file. The doctor reads keys only from
+Serf agents report neither their configuration nor the path of their keyring file. The doctor reads keys only from
 the keyring file or its own environment, with the rights of its own user; it never requests them from the agent.
 """
 
@@ -34,7 +34,7 @@ from serfmp.wire.packet import PacketFormat
 
 
 class Subject(Struct, frozen=True):
-    """The agent that the doctor checks, as it reports itself, and its members."""
+    """The settings and member list reported by the agent being checked."""
 
     own: Member
     """The entry of the agent in its own member list."""
@@ -62,9 +62,9 @@ def query_agent(client: Client) -> Subject:
 
 
 def diagnose_cluster(subject: Subject, client: Client, limit: int, keyring_file: str, label: str) -> list[Finding]:
-    """Return the findings of all checks in this module, with at most `limit` peers.
+    """Run all gossip checks, and return their findings. The port checks contact at most `limit` live peers.
 
-    `keyring_file` and `label` replace those of the agent's configuration.
+    If given, `keyring_file` and `label` override the agent's own settings.
     """
     try:
         packet_format = read_packet_format(subject, keyring_file, label)

@@ -18,7 +18,7 @@ from serfmp.system.sockets import unix_socket
 from serfmp.text.addresses import split_host_port
 
 ANSWER_S: Final = 2.0
-"""Seconds to wait for an answer."""
+"""Seconds to wait for the agent's DNS or HTTP server to respond."""
 
 _SOA_IN: Final = struct.pack(">HH", 6, 1)
 _SERVFAIL: Final = 2
@@ -72,7 +72,7 @@ def diagnose_dns(address: str, domain: str) -> Finding:
 
 
 def _ask_dns(address: str, domain: str, kind: socket.SocketKind) -> int:
-    """Query the domain's SOA record, and return the DNS response code. Raise `OSError`."""
+    """Query the domain's SOA record and return the response code. Raise `OSError` if no valid reply arrives."""
     name = b"".join(bytes([len(label)]) + label for label in domain.encode().split(b".")) + b"\0"
     question = secrets.token_bytes(2) + struct.pack(">5H", 0, 1, 0, 0, 0) + name + _SOA_IN
     length = struct.pack(">H", len(question)) if kind == socket.SOCK_STREAM else b""

@@ -37,7 +37,7 @@ class Finding(Struct, frozen=True):
 
     @property
     def title(self) -> str:
-        """The check's display name, as in the manual. `check` stays unchanged, because programs rely on it."""
+        """The check's name for display. Programs should use `check`, which is stable."""
         return "desired releases" if self.check == "kept releases" else self.check
 
 
@@ -48,7 +48,7 @@ def list_some(texts: Mapping[str, object]) -> str:
 
 
 def verdict(findings: Sequence[Finding]) -> str:
-    """Return how many problems there are, in which checks, and the remedy for the first error."""
+    """Summarize the findings in one line, with the fix for the first error."""
     errors, warnings, skipped = (
         [finding for finding in findings if finding.status is status]
         for status in (Status.ERROR, Status.WARNING, Status.SKIPPED)

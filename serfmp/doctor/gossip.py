@@ -1,7 +1,7 @@
 """Exchanges gossip with members without joining: pings by UDP, indirect pings, and member lists by TCP.
 
-Nothing here changes a member list: the state exchange contains no members, and the answer is only read. All pings of a
-call are sent concurrently, up to `PING_ATTEMPTS` times, and share a deadline.
+The cluster is unaffected, because the doctor announces no members. Targets are pinged concurrently, up to
+`PING_ATTEMPTS` times, with a shared deadline.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ SMALLER_PACKETS: Final = (1380, 1352, 1320, 1280, 1232, 1200, 1150, 1100, 1000, 
 """Values of `packet_size` to try if full-size pings are lost. 1352, 1232 and 548 fit the MTUs 1400, 1280 and 576."""
 
 BUDGET: Final = 1 << 20
-"""Work budget for each step of the incremental packet and stream decoders."""
+"""Approximate number of bytes that the incremental packet and stream decoders may process in one step."""
 
 PARALLEL_STREAMS: Final = 8
 
@@ -55,7 +55,7 @@ MemberList = Mapping[str, tuple[str, int]]
 
 
 class Place(NamedTuple):
-    """A node of which only name and address are known."""
+    """A node's name, address and port."""
 
     name: str
     address: str
@@ -104,7 +104,7 @@ def ping(targets: Sequence[Target], packet_format: PacketFormat, *, size: int = 
 
 
 def find_packet_size(targets: Sequence[Target], packet_format: PacketFormat, below: int) -> int | None:
-    """Return the largest of `SMALLER_PACKETS` with which all targets answer a ping; None if there is none."""
+    """Return the largest tested packet size under `below` bytes that reaches all targets, or None."""
     sizes = [size for size in SMALLER_PACKETS if size < below]
 
     def passes(size: int) -> bool:
@@ -128,7 +128,7 @@ def _encode_ping(node: str, number: int, size: int, packet_format: PacketFormat)
 
 
 def ping_through(targets: Sequence[Target], pinged: Member, packet_format: PacketFormat) -> dict[str, str]:
-    """Make each target ping `pinged` by UDP. Return an error for each name; empty if `pinged` answered."""
+    """Ask each target to ping `pinged` over UDP. Return {target name: error}, with "" for success."""
     address = from_text(pinged.address)
 
     def message(_target: Target, number: int) -> bytes:
@@ -144,7 +144,7 @@ def _exchange(
     *,
     fragment: bool = True,
 ) -> dict[str, str]:
-    """Send each target a message with a sequence number, and return an error for each name; empty after an ack."""
+    """Send each target a UDP message and wait for acks. Return {target name: error}, with "" for success."""
     found: dict[str, str] = {}
     sockets = {family: socket.socket(family, socket.SOCK_DGRAM) for family in {_family(target) for target in targets}}
     try:
@@ -232,7 +232,10 @@ def try_joins(
 
 
 def _request_member_list(endpoint: tuple[str, int], packet_format: PacketFormat) -> MemberList | Failure:
-    """Return a node's member list, or a `Failure` for any other reply. Raise `RemoteError`, `OSError` or `EOFError`."""
+    """Fetch a node's member list over TCP. Return a `Failure` if the node sends something else.
+
+    Raise `RemoteError` for a malformed reply, and `OSError` or `EOFError` if the connection fails.
+    """
     with socket.create_connection(endpoint, STREAM_S) as connection:
         connection.sendall(seal_stream(encode_push_pull(False, [], b""), packet_format, outbound=True))
         reader = StreamReader(packet_format, inbound=False)

@@ -24,7 +24,10 @@ from serfmp.text.plurals import counted
 
 
 def diagnose_host(settings: Mapping[str, Any] | None) -> list[Finding]:
-    """Return the findings about host and handlers. `settings` has the agent's values by key if they are known."""
+    """Check this host's clock, limits, directories, certificates and handler programs, and return the findings.
+
+    `settings` is the agent's configuration, or None if unknown.
+    """
     runtime_dir = (settings or {}).get("runtime_dir") or ""
     findings = [diagnose_clock(), diagnose_open_files(), diagnose_udp_buffer(), diagnose_runtime_dir(runtime_dir)]
     if settings is None:

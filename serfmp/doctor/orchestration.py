@@ -27,7 +27,10 @@ NEARLY_FULL: Final = 0.9
 """Fraction of the key-value store's key or size limit at which the doctor warns."""
 
 FREE_BYTES: Final = 16 * 1024 * 1024
-"""Free bytes in the state directory below which the doctor warns: room for a full key-value store and stored runs."""
+"""The doctor warns if the state directory has fewer free bytes than this.
+
+This amount fits a full key-value store plus the rollout history.
+"""
 
 
 def diagnose_values(stats: Mapping[str, str]) -> Iterator[Finding]:
@@ -89,7 +92,7 @@ def diagnose_state_dir(directory: str) -> Iterator[Finding]:
 
 
 def _examine(path: Path) -> tuple[Status, str, str]:
-    """Return status, result and advice for a state directory. Raise `OSError`."""
+    """Check a state directory and return (status, result, advice). Raise `OSError` if it cannot be inspected."""
     other = "choose another directory with -state-dir"
     existing = next(place for place in (path, *path.parents) if place.exists())
     status = existing.stat()

@@ -1,4 +1,4 @@
-"""Checks for unfinished rollouts, missing services, and hosts that serve a rejected release or lack the desired one."""
+"""Checks for unfinished rollouts, missing services, and hosts running the wrong release."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 def diagnose_rollouts(client: Client) -> Iterator[Finding]:
-    """Report rollouts that block others, and problems left by failed or aborted rollouts. Raise `ClientError`."""
+    """Report rollouts that block others or left problems behind. Raise `ClientError` if an RPC fails."""
     found = partial(Finding, "rollouts", "requested the unfinished rollouts of all members with orchestration")
     silent: list[str] = []
     try:
@@ -77,7 +77,7 @@ def _describe_troubles(rollouts: Rollouts, troubles: Iterable[Trouble]) -> Itera
 
 
 def _describe_advice(advice: Advice) -> str:
-    """Return what `serfmp rollout -show` advises first, with its conditions; empty if it advises nothing."""
+    """Format the repair step and first rollback suggestion in `advice`. Return "" if there are none."""
     steps = (
         [advice.repair + (f" (see {with_address(advice.output, 1)})" if advice.output else "")] if advice.repair else []
     )
@@ -134,7 +134,7 @@ def _advise_repair(rollouts: Rollouts, missing: MissingService, nodes: list[str]
 
 
 def diagnose_releases(client: Client) -> Iterator[Finding]:
-    """Report which hosts lack a desired release. Yield nothing if no release is set. Raise `ClientError`."""
+    """Report hosts that lack a release deployed with `serfmp rollout -keep`. RPC failures raise `ClientError`."""
     found = partial(Finding, "kept releases", "asked the matching members whether they have the desired releases")
     if "values_doubt" in client.stats()["serf"]:  # `diagnose_values` reports that
         return
@@ -150,7 +150,7 @@ def diagnose_releases(client: Client) -> Iterator[Finding]:
 
 
 def judge_release(report: KeptReport) -> tuple[Status, str, str]:
-    """Return the status, the observation and the advice for one desired release."""
+    """Check whether the hosts run the release they are supposed to. Return (status, description, advice)."""
     title, hosts, lacking = report.release.title, counted(len(report.hosts), "host"), report.lacking
     if behind := {node: one.detail for node, one in lacking.items() if one.is_behind}:
         show = suggest("rollout", "-show", report.release.name)
@@ -176,10 +176,10 @@ def judge_release(report: KeptReport) -> tuple[Status, str, str]:
 
 
 def describe_failing(report: KeptReport, view: ClusterView) -> Iterator[tuple[str, str]]:
-    """Yield a problem and rollback advice if hosts have the desired release but fail their health checks.
+    """Yield (problem, rollback advice) if hosts run the release set with `-keep`, but fail their health checks.
 
-    Yield nothing if the previous release is unknown or was itself rolled back. This check catches crash loops, in which
-    the service registers again at each start and so is rarely reported as missing.
+    Yield nothing if the previous release is unknown or was itself rolled back. This catches crash loops, where a
+    service keeps re-registering and so rarely appears to be missing.
     """
     release = report.release
     current = [node for node, standing in report.hosts.items() if standing.state is HostState.CURRENT]

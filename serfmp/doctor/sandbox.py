@@ -1,6 +1,7 @@
 """Warns about checks and handlers that behave differently in the systemd unit's sandbox than in a shell.
 
-It searches the text of commands, and of the shell scripts of checks. So it misses what a program does internally.
+Only command lines and health check shell scripts are searched. Anything that other programs do internally goes
+undetected.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ def diagnose_sandbox(config: AgentConfig) -> Iterator[Finding]:
 
 
 def find_conflicts(text: str, read_setting: Callable[[str], str]) -> Iterator[tuple[str, str]]:
-    """Yield (problem, remedy) for each restriction of the systemd unit that the shell code in `text` runs into."""
+    """Yield (problem, remedy) for each systemd sandbox restriction that would affect the shell code `text`."""
     is_root = read_setting("User") in {"", "0", "root"}
     for rule in _RESTRICTIONS:
         if is_root and rule.setting == "NoNewPrivileges":
@@ -140,7 +141,10 @@ def _is_ping_denied() -> bool:
 
 
 def _read_shell_script(spec: HandlerSpec) -> str:
-    """Return the shell script that a command runs, if any, without comments and its own temporary files."""
+    """Return the source of a handler's shell script, or "" if there is none.
+
+    Comments and the paths of the script's own temporary files are removed, to avoid false warnings.
+    """
     program, argument, *_ = [*command_words(spec.command), "", ""]
     is_shell, directory = Path(program).name in SHELLS, spec.run.directory
     try:

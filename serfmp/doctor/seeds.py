@@ -35,7 +35,7 @@ SEEDS_LIMIT: Final[Annotated[int, Bound("the others are not tried")]] = 16
 """Maximum number of seeds that `serfmp doctor` tries, and of addresses per seed."""
 
 LOOKUP_S: Final = 6.0
-"""Seconds to resolve the names of all seeds."""
+"""Total timeout, in seconds, for resolving the seed hostnames."""
 
 _Endpoint = tuple[str, int]
 
@@ -59,7 +59,7 @@ _REFUSALS: Final = (FailureKind.OTHER_KEY, FailureKind.OTHER_LABEL)
 
 
 class _Node(Struct, frozen=True):
-    """The agent whose seeds are tried."""
+    """The identity and gossip settings of the agent whose seed addresses the doctor is testing."""
 
     name: str
     address: str
@@ -194,7 +194,7 @@ def _configured_node(config: AgentConfig) -> _Node:
 
 
 def _read_command_result(stats: Mapping[str, str], name: str, port: int) -> list[_Endpoint] | str:
-    """Return the endpoints that the agent has got from its `exec:` seeds, or why it has none."""
+    """Return the endpoints that the agent's `exec:` seed commands printed, or an error message."""
     if "exec_error" in stats:
         return stats["exec_error"].removeprefix(f"Failed to resolve {name}: ")
     if "exec_seeds" not in stats:
@@ -212,7 +212,7 @@ def _advise(faults: Mapping[str, Failure]) -> str:
 
 
 def _try_seeds(found: _Resolved, node: _Node) -> dict[str, gossip.MemberList | Failure]:
-    """Return the member list or the failure of each seed but the node itself. A seed needs only one working address."""
+    """Ask each remote seed for its member list, recording a `Failure` if none of its addresses works."""
     answers: dict[str, gossip.MemberList | Failure] = {}
     others: dict[str, list[_Endpoint]] = {}
     for seed, endpoints in found.items():
@@ -241,7 +241,7 @@ def _resolve_configured(config: AgentConfig, user: str) -> _Resolved:
 
 
 def _resolve_all(seeds: Sequence[str], port: int) -> _Resolved:
-    """Look up the seeds, and run those that are commands."""
+    """Resolve seeds to endpoints, through DNS or by running their `exec:` commands."""
     seeds = list(dict.fromkeys(seeds))[:SEEDS_LIMIT]
     seconds = LOOKUP_S + (COMMAND_S if any(map(is_command, seeds)) else 0)
     found: _Resolved = dict.fromkeys(seeds, f"no DNS response within {seconds:g} s")

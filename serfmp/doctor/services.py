@@ -1,7 +1,6 @@
-"""Checks the cluster's services, and the local node's health checks and drains.
+"""Checks the health of the cluster's services, and explains why local instances are out of service.
 
-A cluster without services gets no findings, if the agent's view is current. The doctor judges its own host, so a
-service that is down is an error only if this host offers it or uses it in a template.
+An outage is an error only if this host offers the service or uses it in a template. Other outages are warnings.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ def diagnose_services(
 ) -> Iterator[Finding]:
     """Check whether each service has a passing instance.
 
-    `doubt` says why the agent's view may be stale, and `kept` lists the services answered with last known instances.
+    `doubt` says why the agent's view may be stale. For services in `kept`, the agent is serving cached instances.
     `own` is the local node's name, and `renders(service)` says whether a local template uses that service.
     """
     states, records = states_by_service(instances), records or {}
@@ -83,7 +82,7 @@ def _advise(outages: Sequence[Outage]) -> str:
 
 
 def diagnose_records(outdated: Sequence[str], stats: Mapping[str, str]) -> Iterator[Finding]:
-    """Report why the agent lacks these members' service records. `stats` is the `serf` section of its statistics."""
+    """Report why the agent lacks these members' current service instances. `stats` is `Client.stats()["serf"]`."""
     if not outdated:
         return
     found = partial(Finding, "records", "checked that the agent's copy of each member's instances is up to date")

@@ -48,7 +48,10 @@ EXCHANGE_SIZE: Final = 1000
 MEMBER_SIZE: Final = 15
 """Bytes per member in a compressed push/pull state exchange."""
 PLAIN_MEMBER_SIZE: Final = 120
-"""Bytes per member in a push/pull state exchange that is too large to be compressed."""
+"""Bytes per member in an uncompressed push/pull state exchange.
+
+Agents skip compression for messages larger than `COMPRESS_UP_TO`.
+"""
 
 
 def diagnose_start(config: AgentConfig, *, is_running: bool = False) -> list[Finding]:
@@ -83,7 +86,7 @@ def diagnose_start(config: AgentConfig, *, is_running: bool = False) -> list[Fin
 
 
 def diagnose_timing(config: AgentConfig) -> Finding:
-    """Return how soon a lost host is detected with the configured timing, and what an idle agent sends."""
+    """Report the failure detection time and idle bandwidth that the configured timing implies."""
     profile = timing_profile(config)
     times = []
     for members in CLUSTER_SIZES:

@@ -17,7 +17,10 @@ from serfmp.text.addresses import split_host_port
 
 
 def diagnose_system(findings: Sequence[Finding], settings: Mapping[str, Any] | None) -> list[Finding]:
-    """Return the hints for this system. `settings` has the agent's values by key if they are known."""
+    """Return hints about Windows Firewall or the macOS Local Network permission, where applicable.
+
+    `settings` is the agent's configuration, or None if unknown.
+    """
     if BLOCKS_INBOUND:
         return diagnose_firewall(findings, (settings or {}).get("bind") or "")
     if RESTRICTS_LOCAL_NETWORK:
@@ -26,7 +29,7 @@ def diagnose_system(findings: Sequence[Finding], settings: Mapping[str, Any] | N
 
 
 def diagnose_firewall(findings: Sequence[Finding], bind: str) -> list[Finding]:
-    """Return Windows Firewall advice for the gossip address `bind` ("" if unknown); none for loopback."""
+    """Return Windows Firewall advice, unless the gossip address `bind` is loopback. `bind` may be empty."""
     if bind.startswith(("127.", "[::1]")):
         return []
     try:
@@ -47,7 +50,7 @@ def diagnose_firewall(findings: Sequence[Finding], bind: str) -> list[Finding]:
 
 
 def diagnose_local_network(findings: Sequence[Finding]) -> list[Finding]:
-    """Return a warning if the findings look like a missing permission for the local network; otherwise nothing."""
+    """Return a warning if `findings` suggest that the agent lacks the macOS Local Network permission."""
     if any("no route to host" in finding.seen for finding in findings):
         seen = "connections failed with 'no route to host', which can mean that this permission is missing"
     elif _has_failed(findings, "failed members"):

@@ -1,11 +1,12 @@
 """Lets `serfmp agent -check` and `serfmp doctor` see the configuration as the systemd unit does.
 
-The unit passes no flags: systemd names its directories in variables. It has its own environment, working directory and
-user. A plain `serfmp agent` has none of these, and does not read /etc/serfmp.
+Under systemd, the agent finds its directories through environment variables rather than flags. The unit also sets its
+own environment, working directory and user. A `serfmp agent` started by hand gets none of these, and does not read
+/etc/serfmp.
 
-When run as root, these commands read the files as root, because the unit's user can access some, such as credentials,
-only inside the unit. But Python handlers and `exec:` seeds run as the unit's user, who may have written them, and files
-that they create must belong to that user.
+When run as root, both commands read the configuration as root, because the unit's user can access credential files only
+inside the unit. But Python handlers and `exec:` seeds run as the unit's user. Otherwise that user could gain root by
+editing them, and root would own the files they create.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from serfmp.system.ownership import find_changeable
 from serfmp.text.plurals import first_few
 
 ERROR_LINES: Final = 10
-"""Maximum number of lines shown of the systemd unit's last error."""
+"""Maximum number of lines to show from the systemd unit's last error message."""
 
 _LOG_LINE: Final = re.compile(r"\s*(\d{4}/\d\d/\d\d |$)")
 
@@ -43,7 +44,10 @@ _BOUND: Final = ("bind", "rpc_addr", "dns_addr", "http_addr")
 
 
 def has_configuration() -> bool:
-    """Return whether the systemd unit's directory has configuration files, or may have some hidden from this user."""
+    """Return whether the systemd unit's directory contains configuration files.
+
+    If the current user cannot list the directory, assume that it does.
+    """
     if not files.HAS_OWNERS or not os.path.isdir(unit.CONFIGURATION_DIRECTORY):  # noqa: PTH112  Path.is_dir may raise
         return False
     try:
@@ -66,7 +70,7 @@ def means_unit(paths: Sequence[str], *, has_flags: bool = False) -> bool:
 def enter_unit(warn: Callable[[str], None]) -> dict[str, str]:
     """Change to the systemd unit's working directory, set `$STATE_DIRECTORY`, and return the unit's environment.
 
-    Raise `UserError`.
+    Raise `UserError` if an `EnvironmentFile` cannot be read.
     """
     with suppress(OSError):
         # A mark before the path means that it may be missing.
@@ -103,10 +107,11 @@ def find_user_for_commands(paths: Sequence[str]) -> str:
 
 
 def find_user_for_imports(paths: Sequence[str], config: AgentConfig) -> str:
-    """Return the user as whom to import these configuration files' Python handlers; "" for the current user.
+    """Return the user to switch to before importing Python handlers, or "" to stay the current user.
 
-    A file outside the systemd unit's directory may be about to be installed there, as when Ansible validates it. So on
-    a host with the unit, root imports only modules that are private to root, which the unit could not use.
+    Prefer the systemd unit's user even if the configuration files in `paths` are outside /etc/serfmp, since tools like
+    Ansible validate files before installing them. Stay root only if that user cannot read the handler modules, and only
+    root can modify them.
     """
     user = unit.find_lesser_user()
     if not user or find_user_for_commands(paths):
@@ -196,9 +201,10 @@ def _owns_state_directory() -> bool:
 
 
 def diagnose_rights(config: AgentConfig) -> Iterator[Finding]:
-    """Check that the unit's user can read the agent's files.
+    """Check that the systemd unit's user can read the agent's files.
 
-    Only root can run this check, and root would otherwise not notice unreadable files.
+    This check runs only as root. Root can read everything, so merely loading the configuration would not reveal
+    permission problems.
     """
     if not (user := unit.find_lesser_user()):
         return
