@@ -1,7 +1,7 @@
 """The immutable events that handlers receive, and the conversion of handlers' return values.
 
-Event fields are plain data, for `json`, `pickle`, `dataclasses.asdict` and pydantic. The connection to the agent is not
-a field, so it is never serialized.
+Event fields are plain data, for `pickle`, `dataclasses.asdict` and pydantic. For `json`, use `Event.to_dict`, which
+converts bytes to text. The connection to the agent is not a field, so it is never serialized.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from serfmp.errors import UserError
 class Interrupted(KeyboardInterrupt):
     """Raised in a handler on timeout, cancellation or agent shutdown. `except Exception` does not catch it.
 
-    Libraries clean up as they do after Ctrl-C: psycopg cancels the statement that the database is running.
+    Libraries clean up as they do after Ctrl-C. For example, psycopg cancels its running statement.
     """
 
 
@@ -54,7 +54,7 @@ def freeze_tags(tags: Mapping[str, str]) -> Mapping[str, str]:
 
 
 class _Connected:
-    """Provides the `_connect` slot of `Event`, which must not be a dataclass field."""
+    """Stores an event's client factory outside the dataclass fields, so it is never serialized."""
 
     __slots__ = ("_connect",)
 
@@ -83,7 +83,7 @@ class Event(_Connected):
         object.__setattr__(self, "tags", freeze_tags(self.tags))
 
     def __reduce__(self) -> tuple[object, ...]:
-        """Pickle the fields alone: a connection cannot go to another process."""
+        """Pickle the event without its connection to the agent."""
         return partial(type(self), **{field.name: getattr(self, field.name) for field in fields(self)}), ()
 
     def __copy__(self) -> Self:
@@ -100,7 +100,7 @@ class Event(_Connected):
 
     @property
     def async_client(self) -> serfmp.client.AsyncClient:
-        """A client of the local agent for `async` code. It connects at its first request, and all calls share it."""
+        """An `async` client for the local agent, shared by all handler calls. It connects on first use."""
         client: serfmp.client.AsyncClient = self._find_connect()(is_async=True)
         return client
 
@@ -153,12 +153,12 @@ class Query(_Message):
     deadline: float | None
     """The `time.monotonic()` value after which a response is too late; None if no response is awaited."""
     rollout: str
-    """ID of the rollout; empty for a query."""
+    """The rollout's ID if a rollout triggered the handler; otherwise empty."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberEvent(Event):
-    """Members have joined, left, failed, changed their tags, or were removed."""
+    """An event reporting that members joined, left, failed, changed their tags or were removed from the member list."""
 
     members: tuple[Member, ...]
 
@@ -203,7 +203,7 @@ class ServiceChange(Event):
     """The instances that were last delivered to this handler."""
     after: tuple[Instance, ...]
     is_first: bool = False
-    """Whether this is the first list that the handler receives. If so, `before` is empty."""
+    """Whether this is the handler's first event for the service. If so, `before` is empty."""
     doubt: str = ""
     """Why the agent's view may be stale or incomplete; empty if it is current."""
 
@@ -231,7 +231,7 @@ class ServiceChange(Event):
 
 
 def _usable_except(instances: Iterable[Instance], others: Iterable[Instance]) -> tuple[Instance, ...]:
-    """Return the usable instances that are not usable in `others`, compared by node, address, port and ID."""
+    """Return the usable `instances` minus the usable `others`, compared by node, address, port and ID."""
     excluded = {_identify(other) for other in others if other.is_usable}
     return tuple(one for one in instances if one.is_usable and _identify(one) not in excluded)
 

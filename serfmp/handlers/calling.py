@@ -1,7 +1,7 @@
 """Calls a handler inside its `around_call` hooks, both in handler processes and in tests.
 
-Blocking hooks are the outer ones, and run while no event loop does: Django refuses database calls inside a loop.
-`async` hooks are the inner ones, and run in the task of the call, so that they can use `asyncio.timeout`.
+Synchronous hooks are outermost, and run outside any event loop: Django refuses database calls inside a loop. `async`
+hooks are the inner ones, and run in the task of the call, so that they can use `asyncio.timeout`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Caller:
         self._asynchronous = [asynccontextmanager(one) for one in around if inspect.isasyncgenfunction(one)]
 
     def call(self, function: Function, event: Event, wait: Wait) -> bytes:
-        """Call a handler inside all hooks, and return its response."""
+        """Call a handler wrapped in its `around_call` hooks, and return its response."""
         if not self._blocking:
             return self._call_inside(function, event, wait)
         with self.blocking_hooks(event):
@@ -37,7 +37,7 @@ class Caller:
 
     @contextmanager
     def blocking_hooks(self, event: Event) -> Iterator[None]:
-        """Run a block inside the hooks that are not `async`."""
+        """Wrap a `with` block in the synchronous `around_call` hooks."""
         with ExitStack() as stack:
             for hook in self._blocking:
                 stack.enter_context(hook(event))
@@ -48,7 +48,7 @@ class Caller:
         return bool(self._asynchronous) or inspect.iscoroutinefunction(function)
 
     async def call_in_task(self, function: Function, event: Event) -> bytes:
-        """Call a handler inside the `async` hooks only, and return its response."""
+        """Call a handler wrapped in its asynchronous `around_call` hooks, and return its response."""
         async with AsyncExitStack() as stack:
             for hook in self._asynchronous:
                 await stack.enter_async_context(hook(event))

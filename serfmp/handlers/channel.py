@@ -45,7 +45,7 @@ class Channel:
         return identify(self.descriptor) == self._identity
 
     def receive(self) -> Any:
-        """Wait for the next message of the worker, and return it; None when the worker has closed the socket."""
+        """Wait for a message from the worker. Return None if the socket is closed."""
         self._is_reading = True
         try:
             header = self._reader.read(LENGTH.size)
@@ -56,7 +56,7 @@ class Channel:
             self._is_reading = False
 
     def reply(self, code: int, flags: int, failure: str = "", output: bytes = b"", limit: int = 0) -> None:
-        """Send the result of the import or of a call, with the last `limit` bytes of what the function has returned."""
+        """Send the worker the result of a module import or handler call, with the last `limit` bytes of `output`."""
         start = max(0, len(output) - limit)
         try:
             while len(output) - start > BODY_SIZE:

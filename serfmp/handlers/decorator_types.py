@@ -1,8 +1,8 @@
 """The types of the decorators, for type checkers.
 
-A decorator returns the function with its own type, so decorators can be stacked, and other code keeps the function's
-keywords. It also requires that the function takes its kind of event. Only a bounded `TypeVar` expresses both, and its
-bound cannot be generic. So each kind of event has a class.
+A decorator must preserve the function's exact signature, so that stacking and keyword arguments still type-check. It
+must also check that the function accepts the right event type. Only a bounded `TypeVar` does both, and bounds cannot be
+generic, so each event type has its own class.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ declared: Final[dict[tuple[str, int, str], Hook]] = {}
 
 
 def host_start(function: _PlainT, /) -> _PlainT:
-    """Declare a hook that runs in each handler process, after the import and before the first call.
+    """Declare a hook that runs in each handler process, after your module is imported and before any handler runs.
 
     Return the function, which may be `async`. Raise `TypeError` if it requires arguments or is a generator.
     """

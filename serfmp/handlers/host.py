@@ -1,10 +1,10 @@
 """The process in which Python handlers run, one call at a time (`serfmp.wire.host_protocol`).
 
 Standard input is the socket to the worker, and stdout and stderr are piped to the worker. The process (*host*) imports
-its module, runs the `host_start` hooks and replies. Then it serves calls until the worker closes the socket, and runs
-the `host_end` hooks.
+its module, runs the `host_start` hooks, and reports the result. Then it serves calls until the worker closes the
+socket, and runs the `host_end` hooks.
 
-SIGTERM raises `Interrupted` in the import and in a call, and ends an idle host. The worker decides when a host is
+SIGTERM raises `Interrupted` during an import or a call, and ends an idle host. The worker decides when a host is
 replaced; the host only reports that it cannot take another call.
 """
 
@@ -97,12 +97,12 @@ class _Host:
         self._is_idle = False
         self._was_interrupted = False
         self.has_stray_threads = False
-        """Whether a failed call has left a thread running, which only the exit of the process can end."""
+        """Whether a failed call left a thread running. Threads cannot be killed, so this process must then exit."""
         sys.argv[:] = [module]
         signal.signal(signal.SIGTERM, self._on_signal)
 
     def start(self) -> bool:
-        """Import the module, run the `host_start` hooks and reply. Return whether all that has succeeded."""
+        """Import the module, run the `host_start` hooks, and notify the worker. Return whether startup succeeded."""
         step = "the import"
         try:
             self._is_calling = True

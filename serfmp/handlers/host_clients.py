@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class HostClients:
-    """Creates clients on first use, so that a handler process that needs none does not import them."""
+    """Creates RPC clients on first use, to avoid importing the client library needlessly."""
 
     def __init__(self, address: str, token: str) -> None:
         self._address = address
@@ -35,7 +35,7 @@ class HostClients:
         return self._connect_async() if is_async else self._connect_blocking()
 
     def close_blocking(self) -> None:
-        """Close the blocking clients of all threads, at the end of a call."""
+        """Close every thread's blocking client after a handler returns."""
         while self._blocking:
             _, client = self._blocking.popitem()
             client.close()

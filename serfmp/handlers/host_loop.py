@@ -57,7 +57,10 @@ class HostLoop:
         return self._channel.receive()
 
     def run(self, awaitable: Awaitable[_T]) -> _T:
-        """Run a call or hook to completion. The caller must then `keep` or `cancel` the tasks that it started."""
+        """Run an `async` handler or hook to completion.
+
+        Afterwards, call `keep` or `cancel` to deal with any background tasks that `awaitable` started.
+        """
         self._scope, self._is_interrupted = Scope(), False
         task = asyncio.Task(self._run_and_stop(awaitable), loop=self._loop)
         self._task = task
@@ -80,7 +83,7 @@ class HostLoop:
             self._task = None
 
     def keep(self) -> None:
-        """Let the tasks that the last call started continue in the background."""
+        """Leave the last call's asyncio tasks running in the background."""
         self._scope.is_open = False
 
     def cancel(self) -> bool:

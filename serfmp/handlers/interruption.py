@@ -1,4 +1,4 @@
-"""Raises `Interrupted` in a blocking handler without killing the program that it waits for."""
+"""Raises `Interrupted` in a synchronous handler, without making `subprocess.run` kill the handler's child process."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
 """Imports users' modules from a snapshot of their source, taken when the agent last read its configuration.
 
-Handler processes (hosts) start at any time. Without a snapshot, one that starts after an edit would run code that no
-reload has accepted. So the inspector keeps the text of the user's own modules, and hosts import that. Libraries are
-imported from their files.
+Handler processes can start at any time. Without a snapshot, a process started after an edit would run code that no
+reload has validated. The snapshot covers only the user's own modules. Libraries are imported from disk as usual.
 
 The search path starts with the handler file's directory, as for a script. The `path` setting's directories precede the
-installed packages. Symlinks in them are resolved once, so a host stays on one release until the next reload.
+installed packages. Symlinks in these directories are resolved once, so repointing a link such as `current` during a
+deploy has no effect until the next reload.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ _NEEDED: Final = frozenset(
     {"msgpack", "msgspec", "asyncio", "base64", "concurrent", "contextvars", "datetime", "heapq", "ipaddress", "json"}
     | {"locale", "numbers", "pathlib", "queue", "random", "select", "selectors", "socket", "ssl", "subprocess"}
 )
-"""Modules that are imported lazily for a client or an event loop. Users' files must not shadow them."""
+"""Modules that serfmp may import later, which users' files must not shadow."""
 
 
 class Code:
-    """Imports a handler module, given its path or name. `kept` is a source snapshot from `pack` in another process.
+    """Imports a handler module, given its path or name. If given, `kept` supplies the source, as saved by `pack`.
 
     Without `kept`, relative paths start at `base`, and `search_path` lists additional module directories.
     """
@@ -93,7 +93,10 @@ class Code:
             return importlib.import_module(self._name)
 
     def find_function(self, module: ModuleType, name: str) -> Callable[[Any], object]:
-        """Look up a handler function in the loaded `module`. `name` is a variable, or `@` plus a handler's name."""
+        """Look up a handler function in the loaded `module`.
+
+        `name` is either an attribute name, such as `deploy`, or a handler name prefixed with `@`.
+        """
         if not name.startswith(UNNAMED):
             function: Callable[[Any], object] = getattr(module, name)
             return function

@@ -15,7 +15,10 @@ from serfmp.handlers.marks import UNNAMED, Declaration, Handler, find_handlers, 
 
 
 def report_marks(reference: str, module: ModuleType, declarations: Sequence[Declaration]) -> list[dict[str, object]]:
-    """Describe each decorated handler for the supervisor. `reference` is the module's name for handler processes."""
+    """Describe each decorated handler in `module` for the supervisor.
+
+    `reference` is the path or dotted name by which handler processes import the module.
+    """
     entries: list[dict[str, object]] = []
     counts: Counter[str] = Counter()
     origins = {}
@@ -43,7 +46,7 @@ def report_marks(reference: str, module: ModuleType, declarations: Sequence[Decl
 
 
 def _explain_unreachable(handler: Handler) -> str:
-    """Return how a decorator or a reused name accidentally hides this handler; empty if neither does."""
+    """Explain why a handler is missing from its module's globals. Return "" if that looks intentional."""
     declaration, mark = handler.declaration, handler.mark
     name = declaration.name
     if decorator := _decorators_above(mark.file).get(mark.line):

@@ -1,13 +1,15 @@
 """Records what decorators declare while a module is imported, and finds the object to call for each handler.
 
-A decorator calls `set_mark`. Inside `recording`, each function that gets a mark becomes one `Declaration`, however many
-names it has afterwards. Outside of it nothing is kept, so tests and other programs can import handlers freely.
+A handler decorator calls `set_mark` to attach its filters and options (a *mark*) to a function. Within a
+`with recording()` block, each marked function is also recorded as one `Declaration`, even if it has aliases. Nothing is
+recorded at other times, so tests and other programs can import handlers freely.
 
-Other decorators may wrap a marked function. With `functools.wraps` the wrapper has the same mark, so a name in the
-module leads to it, and the wrapper is called. A function without a name, as from a loop, is called directly.
+Other decorators may wrap a marked function. With `functools.wraps` the wrapper inherits the mark, so it is found among
+the module's globals and called instead. A function not bound to a global, such as one defined in a loop, is called
+directly.
 
-A module may import another handler module just for a helper. So imported handlers are *left out*, unless they are in a
-submodule or imported by name. If that would leave no handlers, all are included.
+Importing a helper from another handler module should not activate that module's handlers. So they are ignored (*left
+out*) unless imported by name or defined within the configured package. If no handlers would remain, none are ignored.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 UNNAMED: Final = "@"
-"""Prefix for referring to a function by its handler name, when no variable in the configured module holds it."""
+"""Prefix that marks a reference such as `@deploy` as a handler name rather than an attribute name.
+
+Used for functions that are not globals of the handler module.
+"""
 
 _ATTRIBUTE: Final = "__serfmp_handler__"
 
@@ -35,10 +40,13 @@ class Mark(NamedTuple):
     file: str
     line: int
     number: int | None = None
-    """Index of the function's `Declaration` in the list that `recording` yields; None outside that block."""
+    """Index of the function's `Declaration` in the list that `recording` yields; None if no recording was active."""
 
     def to_object(self, name: str, reference: str) -> dict[str, object]:
-        """Return the handler in configuration file form, with `name` as default name and `reference` as `python`."""
+        """Return the handler as a configuration file entry whose `python` key is `reference`.
+
+        `name` is its default name.
+        """
         options = {key: _plain(option) for key, option in self.options.items()}
         return {"name": name, **options, "on": list(self.filters), "python": reference}
 
@@ -50,7 +58,7 @@ class Declaration:
     function: Callable[[Any], object]
     mark: Mark
     namespace: Mapping[str, Any]
-    """The globals of the module being imported, even if it applied the decorator through a helper function."""
+    """The globals of the module that was being imported when the decorator ran."""
     inherited: Mark | None
     """The filters and options that this function copied from a handler that it wraps; otherwise None."""
 
@@ -61,14 +69,17 @@ class Declaration:
 
 
 class Handler(NamedTuple):
-    """A declared handler, resolved after the import to the object that must be called."""
+    """A handler's declaration, together with the object to call."""
 
     declaration: Declaration
     mark: Mark
     function: Callable[[Any], object]
     """The decorated function, or its outermost wrapper."""
     variable: str
-    """The variable that holds `function`, in the configured or the declaring module; empty if there is none."""
+    """The name of the global variable that holds `function`; empty if there is none.
+
+    The module being loaded is searched first, then the module that applied the decorator.
+    """
     is_left_out: bool
 
     @property

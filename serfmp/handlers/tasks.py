@@ -31,7 +31,7 @@ class Scope:
     def __init__(self) -> None:
         self.is_open = True
         self._started: WeakSet[Any] | None = None
-        """The tracked work. The set is created on first use, because most calls start nothing."""
+        """The tasks, timers and thread jobs that the call started. Created lazily, because most calls start nothing."""
 
     def add(self, started: object) -> None:
         """Track a task, timer or thread job, unless the scope is closed."""
@@ -41,11 +41,11 @@ class Scope:
             self._started.add(started)
 
     def owns(self, task: object) -> bool:
-        """Return whether the call has started this task."""
+        """Return whether `task` was started by the handler call that this scope tracks."""
         return task in (self._started or ())
 
     async def run(self, awaitable: Awaitable[_T]) -> _T:
-        """Await a call inside this scope. The caller must then set `is_open` to False, or await `cancel`."""
+        """Await a handler, tracking the work it starts. Afterwards, clear `is_open` on success or await `cancel`."""
         token = _scope.set(self)
         try:
             return await awaitable
@@ -100,7 +100,7 @@ def track_tasks(loop: asyncio.AbstractEventLoop) -> None:
 
 
 async def outside_calls(awaitable: Awaitable[_T]) -> _T:
-    """Await outside any `Scope`, so that the tasks started meanwhile survive a failure of the current call."""
+    """Await `awaitable` untracked, so that tasks it starts survive if the current handler fails."""
     token = _scope.set(None)
     try:
         return await awaitable

@@ -80,17 +80,20 @@ async def call_async(handler: Callable[[_EventT], object], event: _EventT) -> by
 
 
 def end_host() -> None:
-    """Run the `host_end` hooks, and cancel leftover background tasks. The next call runs `host_start` again."""
+    """Run the `host_end` hooks, and cancel leftover background tasks. The next handler call reruns `host_start`."""
     _host.end()
 
 
 async def end_host_async() -> None:
-    """Run the `host_end` hooks on the event loop of an `async` test. The next call runs `host_start` again."""
+    """Run the `host_end` hooks on the event loop of an `async` test. The next handler call runs `host_start` again."""
     await _host.end_async()
 
 
 def _admit(handler: Callable[[_EventT], object], event: _EventT) -> _EventT:
-    """Return the event as an agent would pass it to a handler. Raise `UserError` if it would not."""
+    """Apply the handler's filters to `event` as an agent would, and return the filtered event.
+
+    Raise `UserError` if an agent would not run the handler.
+    """
     if mark := find_mark(handler):
         place = f"{mark.file}:{mark.line}"
         try:
@@ -158,7 +161,7 @@ def service_change(
 
 
 def check(service: str, port: int, address: str = "127.0.0.1", **context: Unpack[_Context]) -> Check:
-    """Return the argument of a health check."""
+    """Build a `Check` to pass to a health check function under test."""
     return Check(service=service, address=address, port=port, **_common("check", context))
 
 

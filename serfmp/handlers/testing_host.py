@@ -32,7 +32,7 @@ class StandInHost:
         self._thread: threading.Thread | None = None
         self._lock = threading.Lock()
         self._started: dict[hooks.Hook, asyncio.AbstractEventLoop | None] = {}
-        """The hooks seen so far, each with its event loop if `call_async` saw it, or None if `call` did."""
+        """The event loop on which each hook was set up; None in synchronous tests."""
 
     def call(self, function: Function, event: Event) -> bytes:
         """Run any pending `host_start` hooks, call a handler, and return its response."""
@@ -65,7 +65,7 @@ class StandInHost:
         return b""  # a hook has caught the exception
 
     def end(self) -> None:
-        """Run the `host_end` hooks, and cancel the tasks that calls have left."""
+        """Run the `host_end` hooks, and cancel leftover background tasks."""
         for function in self._take_end_hooks():
             if isinstance(returned := function(), Awaitable):
                 self._wait_for(returned)
@@ -81,7 +81,10 @@ class StandInHost:
             await _run_hook(function)
 
     def _due(self, found: list[hooks.Hook], loop: asyncio.AbstractEventLoop | None) -> list[hooks.Hook]:
-        """Return the hooks to start: new ones, and `async` ones whose connections belong to another event loop."""
+        """Return the hooks that still need setting up.
+
+        `async` hooks are set up again when the event loop changes, because their connections are tied to one loop.
+        """
         return [
             hook
             for hook in found
@@ -111,7 +114,7 @@ class StandInHost:
 
 @contextmanager
 def _loop_paused() -> Iterator[None]:
-    """Hide the running loop of this thread, if it has one, so that the block may run another or use Django."""
+    """Temporarily hide this thread's running event loop, to allow nested loops and Django database calls."""
     loop = asyncio._get_running_loop()  # noqa: SLF001  asyncio exports these four for other event loops
     task = asyncio.current_task() if loop else None
     if task:

@@ -34,7 +34,7 @@ def describe_exception(error: BaseException) -> traceback.TracebackException:
 
 
 def format_exception(error: BaseException, own_files: Collection[str]) -> str:
-    """Format a traceback. If library frames fill its tail, repeat the user's line and the exception below it."""
+    """Format a traceback, repeating the user's failing line at the end if truncation would hide that line."""
     described = describe_exception(error)
     text = "".join(described.format())
     own = [frame for frame in described.stack if frame.filename in own_files] or described.stack[:1]
