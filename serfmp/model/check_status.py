@@ -1,4 +1,4 @@
-"""The results of the local node's health checks. Other members request the details as `Causes`."""
+"""Types for reporting a node's health check results, locally and to other members."""
 
 from typing import Final
 
@@ -30,11 +30,11 @@ class CheckStatus(msgspec.Struct, frozen=True):
     seconds: float = 0.0
     """Duration of the last run."""
     error: str = ""
-    """Why the last run has failed; empty if it has not."""
+    """The last run's error message; empty if the run succeeded."""
     output: str = ""
     """Up to 512 bytes from the end of the command's output, or from the beginning of the HTTP response's body."""
     id: str = ""
-    """ID of the instance."""
+    """The ID of the service instance being checked."""
 
 
 class Causes(msgspec.Struct, frozen=True):
@@ -45,8 +45,8 @@ class Causes(msgspec.Struct, frozen=True):
     """All checks of the node's failing services."""
     drains: list[Drain] = []
     error: str = ""
-    """Why the causes, or some of them, are not known."""
+    """An error message if the node's report is unavailable or incomplete."""
 
 
 class ShowChecks(Question[list[CheckStatus]], frozen=True):
-    """Ask the first worker for the checks, in the order of the configuration."""
+    """A request for the status of all local health checks, in configuration order. Send it to `CHECKS_PROCESS`."""

@@ -55,16 +55,16 @@ class Profile(Struct, frozen=True):
     probe_interval: float = 1.0
     """Seconds between probes (SWIM's protocol period T′)."""
     probe_timeout: float = 0.5
-    """Time to wait for a direct ack before indirect pings. It must be shorter than `probe_interval`."""
+    """Seconds to wait for an ack before trying indirect pings. Must be less than `probe_interval`."""
     awareness_max_multiplier: int = 8
     """Exclusive upper limit of the health score (docs/internals/protocol/swim.md, Local health)."""
     gossip_nodes: int = 3
-    """Number of targets in each gossip interval."""
+    """Number of peers to gossip to per interval."""
     gossip_interval: float = 0.2
     gossip_to_the_dead_time: float = 30.0
-    """Time for which dead nodes still receive gossip and stay in the list."""
+    """Seconds that a dead node stays in the member list and still receives gossip."""
     packet_size: int = 1400
-    """Maximum size of a UDP packet in bytes, including all layers."""
+    """Maximum UDP payload in bytes, including the label and encryption overhead."""
 
 
 LAN: Final = Profile()
@@ -95,9 +95,9 @@ PROFILES: Final[Mapping[str, Profile]] = {profile.name: profile for profile in (
 
 
 class Departures(Struct, frozen=True):
-    """The rules of membership in which the core differs from Serf (docs/internals/protocol/deviations.md).
+    """Feature flags for serfmp's changes to Serf's membership protocol (docs/internals/protocol/deviations.md).
 
-    Agents use all of them. The simulator switches them off, to show that each one is worthwhile.
+    A real agent enables every flag. The simulator turns flags off to show that each change is worthwhile.
     """
 
     turns: bool = True
@@ -105,41 +105,47 @@ class Departures(Struct, frozen=True):
     fast_failure: bool = True
     """Whether a suspect has only `fast_fail_timeout` to refute if its host reports that no agent is listening."""
     early_nacks: bool = True
-    """Whether members asked for an indirect ping send their nacks before a healthy prober's round ends."""
+    """Whether the nack for an indirect ping is sent early enough to arrive within the probe interval."""
     isolation: bool = True
     """Whether a node that gets no answer from any member refrains from gossiping its suspicions."""
     final_check: bool = True
     """Whether a suspect is pinged again before it is declared failed."""
     reminders: bool = True
-    """Whether suspicions and refutations are also sent directly, rather than only gossiped, and are repeated."""
+    """Whether to repeat suspicions directly to the suspect, and refutations to the accuser, in addition to gossip."""
     eager_gossip: bool = True
-    """Whether messages are sent immediately, and more often than Serf's retransmit limit allows."""
+    """Whether new gossip is sent immediately, and retransmitted more times than in Serf."""
     resync: bool = True
-    """Whether a node that was stalled delays declaring others failed, and exchanges state immediately."""
+    """Whether a node recovers from being frozen by extending its failure timeouts and syncing with peers."""
     moves: bool = True
-    """Whether a member that did not leave can return at another address."""
+    """Whether a member can change its address without leaving the cluster first."""
     careful_votes: bool = True
-    """Whether a name conflict vote requires a fresh ack, and a node stays unless a majority votes against it."""
+    """Whether to take extra care when voting on a duplicate node name.
+
+    Voters first ping the current owner. A tie or an unanswered vote is not an automatic defeat.
+    """
     name_checks: bool = True
-    """Whether a former member must answer a ping for its name before state is exchanged with its address."""
+    """Whether to verify by ping that a former member still owns its address before syncing with it."""
     long_rejoin: bool = True
     """Whether the node keeps trying to rejoin the members in its snapshot until all are found."""
     distrust: bool = True
     """Whether a node without a gossip key defends itself against invented members and forged messages."""
     repeats: bool = True
-    """Whether recent membership changes are piggybacked on pings again."""
+    """Whether pings repeat recent membership changes, in case gossip missed a member."""
     catch_up: bool = True
     """Whether a node exchanges state after a sign that it has missed gossip."""
     search: bool = True
-    """Whether a node that is alone, or has unreached seeds, looks for peers immediately and after short pauses."""
+    """Whether a node actively searches for peers while it is alone or has not reached all seeds."""
     overlapping_joins: bool = True
     """Whether a join tries the next address while still waiting for an unresponsive one."""
     shared_failures: bool = True
-    """Whether an exchange of state contains the failed members."""
+    """Whether the state that peers exchange in a push/pull sync includes failed members."""
     discretion: bool = True
     """Whether gossip to a failed member contains only suspect or dead messages about that member."""
     careful_merges: bool = True
-    """Whether a node merges a peer's state before replying, and does not let that state confirm a suspicion."""
+    """Whether a node merges an incoming push/pull sync before replying.
+
+    Also, suspicions learned through push/pull do not count as independent confirmations.
+    """
 
 
 class CoreConfig(Struct, frozen=True):
@@ -163,23 +169,23 @@ class CoreConfig(Struct, frozen=True):
     """Whether nodes whose names violate `NAME_RULE` are rejected."""
     label: str = ""
     event_buffer: Annotated[int, Bound("older events are refused", "serfmp.event.old")] = 4096
-    """Maximum number of Lamport times whose user events are remembered. Serf has 512."""
+    """How far back user events are remembered, in Lamport clock ticks. Serf's default is 512."""
     event_replay: int = 512
-    """How many of the latest Lamport times have their user events included in a push/pull."""
+    """How far back a push/pull replays user events, in Lamport clock ticks."""
     query_buffer: Annotated[int, Bound("older queries are refused", "serfmp.query.old")] = 512
-    """Maximum number of Lamport times whose queries are remembered."""
+    """How far back queries are remembered, in Lamport clock ticks."""
     user_event_size_limit: int = 512
     """Maximum size of a user event in bytes, before and after encoding."""
     coordinates: bool = True
-    """Whether acks contain network coordinates, which are adjusted to measured round-trip times."""
+    """Whether nodes exchange network coordinates in their ping acks, in order to estimate round-trip times."""
     query_size_limit: int = 1024
     """Maximum size of an encoded query in bytes."""
     query_response_size_limit: int = 1024
     """Maximum size of an encoded response in bytes, whether direct or relayed."""
     query_timeout_mult: int = 16
-    """Default timeout of queries, in gossip intervals per digit of the cluster's size."""
+    """Multiplier for the default query timeout: `gossip_interval` × multiplier × digits in the live member count."""
     resolve_name_conflicts: bool = True
-    """Whether the agent that loses the vote on its name shuts down."""
+    """Whether the cluster votes when two agents claim the same node name. The losing agent shuts down."""
     query_limit: Annotated[int, Bound("new ones fail with an error", "serfmp.query.limit", "it * 8192")] = 1024
     """Maximum number of concurrent queries sent by this agent's clients."""
     open_query_limit: Annotated[int, Bound("the oldest is forgotten", "serfmp.query.forgotten", "it * 2048")] = 4096
@@ -187,7 +193,7 @@ class CoreConfig(Struct, frozen=True):
     relay_rate: Annotated[int, Bound("further ones are dropped", "serfmp.query.relay_refused")] = 1000
     """Maximum number of query responses relayed for others per second."""
     fast_fail_timeout: float = 1.0
-    """Seconds that a suspect has to refute if its host refused a connection; 0: as long as any other suspect."""
+    """Suspicion timeout in seconds for a member whose host refused a connection. 0 selects the normal timeout."""
     coalesce_period: float = 0.0
     """Maximum time for which events are buffered for coalescing; 0 disables coalescing."""
     quiescent_period: float = 0.0
@@ -195,7 +201,7 @@ class CoreConfig(Struct, frozen=True):
     broadcast_timeout: float = 5.0
     """Maximum time to wait until a broadcast has been sent."""
     leave_propagate_delay: float = 1.0
-    """Time for which a node that left still answers probes."""
+    """Seconds that a node keeps answering probes after leaving."""
     recent_intent_timeout: float = 300.0
     """Seconds for which join and leave intents about unknown nodes are kept."""
     reconnect_timeout: float = 24 * 3600.0
@@ -203,11 +209,14 @@ class CoreConfig(Struct, frozen=True):
     tombstone_timeout: float = 24 * 3600.0
     """Time after which a member that left is removed."""
     reconnect_interval: float = 30.0
-    """Time between attempts to reach a failed member."""
+    """Seconds between attempts to reach a failed member."""
     heal_interval: float = 300.0
-    """Time between attempts to reach a lost part of the cluster."""
+    """Seconds between attempts to heal a network partition."""
     seeds: tuple[str, ...] = ()
-    """Join addresses: `[name/]host[:port]`, `srv:NAME` or `exec:COMMAND`. Each is retried while no member has it."""
+    """Addresses to join: `[name/]host[:port]`, `srv:NAME` or `exec:COMMAND`.
+
+    The agent retries each address until it knows a member there.
+    """
     reap_interval: float = 15.0
     """Time between removals of expired members."""
     flap_timeout: float = 60.0
@@ -215,7 +224,7 @@ class CoreConfig(Struct, frozen=True):
     queue_check_interval: float = 30.0
     """Time between checks of the queue depths."""
     queue_depth_warning: int = 128
-    """Queue depth at which a warning is logged."""
+    """The broadcast queue length that triggers a warning."""
     queue_depth_limit: Annotated[
         int, Bound("the most retransmitted message is dropped", "serfmp.queue.dropped.Event", "it * 3 * 1400")
     ] = 4096
@@ -223,7 +232,7 @@ class CoreConfig(Struct, frozen=True):
     prompt_delay: float = 0.010
     """Time between transmissions of new messages, so that bursts share packets."""
     prompt_packets: int = 4
-    """Maximum number of packets per target in one transmission of new messages."""
+    """Maximum packets sent to each peer at a time when new messages are gossiped ahead of the regular interval."""
     tick_packets: int = 16
     """Maximum number of packets to a target in one round of retransmissions."""
     gossip_budget: Annotated[int, Bound("messages stay queued; logged once a minute", "serfmp.gossip.budget")] = (
@@ -243,11 +252,11 @@ class CoreConfig(Struct, frozen=True):
     stranger_limit: Annotated[int, Bound("new members must answer a ping first", "serfmp.node.refused")] = 16384
     """Maximum number of members that never answered this agent's probes, if gossip is unencrypted."""
     intent_limit: Annotated[int, Bound("the oldest is forgotten", "serfmp.intent.forgotten", "it * 1024")] = 16384
-    """Maximum number of join and leave messages about unknown members."""
+    """Maximum number of join and leave messages buffered for members that are not known yet."""
     slot_limit: Annotated[int, Bound("new ones are refused", "serfmp.event.refused")] = 1024
     """Maximum number of events, or queries, with the same Lamport time."""
     consumers: tuple[str, ...] = CONSUMERS
-    """Processes that get events. Events before their first subscription are kept for them."""
+    """Names of the agent processes that receive events. Events are buffered until each process has subscribed."""
     outbox_limit: Annotated[
         int, Bound("the oldest is dropped for this process", "serfmp.outbox.dropped", "it * USER_EVENT_SIZE_CAP")
     ] = 65536
@@ -262,7 +271,7 @@ class CoreConfig(Struct, frozen=True):
     has_state_dir: bool = False
     last_list_timeout: float = 600.0
     rejoins: bool = False
-    """Whether the agent rejoins the cluster when it restarts after a leave."""
+    """The `rejoin_after_leave` setting: whether to remember the members after a leave, to rejoin them at a restart."""
     version: str = ""
     """Version of serfmp, which the node announces with its tags."""
     standalone: bool = False
@@ -270,10 +279,10 @@ class CoreConfig(Struct, frozen=True):
     replay_on_join: bool = False
     """Whether the first state exchange replays earlier user events, even if no join requested that."""
     bind_port: int = 0
-    """The bound port, which differs from `port` behind a port mapping; 0: the same."""
+    """The listening port, if NAT makes it differ from the advertised `port`. 0 means `port`."""
     registration: bool = False
     boot: str = ""
-    """ID of the host's current boot, for an agent with `registration`."""
+    """The host's boot ID, which the service registry uses to detect reboots."""
     heartbeat_services: tuple[Registration, ...] = ()
 
     def __repr__(self) -> str:

@@ -1,4 +1,4 @@
-"""Instances of services as their own node describes them: in its configuration, or in a registration."""
+"""Types that define a node's configured and registered service instances."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ from typing import Any, Final
 import msgspec
 
 RECORD_TAG: Final = "svc-record"
-"""Key of the tag with the hash of a node's service record (`serfmp.model.services.records`)."""
+"""The node tag that advertises a hash of the node's service instance list."""
 
 REGISTRATIONS_TABLE: Final = "registrations"
 """Name of the detector's table with the `Registration` of each ID."""
 
 OWN_RECORD_TABLE: Final = "own record"
-"""Name of the table with the local `RecordVersion`. It changes immediately; the announcement may lag by a second."""
+"""Name of the table that holds the local node's service record, as a `RecordVersion`.
+
+Service changes appear here immediately, up to a second before they are gossiped.
+"""
 
 NEEDS_REGISTRATION: Final = "registration is disabled on this agent; set registration = true, and restart it"
 
@@ -39,7 +42,7 @@ class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True):
     id: str
     """The instance ID, unique on its node."""
     name: str
-    """Name of the service, as it was written."""
+    """The service name, with its original capitalization."""
     port: int
     """The instance's port; 0 if it has none."""
     address: str = ""
@@ -47,7 +50,7 @@ class ServiceDefinition(msgspec.Struct, frozen=True, array_like=True):
     tags: tuple[str, ...] = ()
     meta: dict[str, str] = {}
     weights: tuple[int, int] = (1, 1)
-    """The instance's weights in the passing and warning states."""
+    """Load balancing weights for the passing and warning states."""
     tagged_addresses: dict[str, tuple[str, int]] = {}
     """Additional addresses with their ports, by a purpose such as `wan` or `grpc`."""
 
@@ -60,13 +63,13 @@ class RegisteredCheck(msgspec.Struct, frozen=True, array_like=True):
     name: str
     notes: str = ""
     probe: dict[str, Any] = {}
-    """The keys of a TCP or HTTP check, as in the configuration. Empty for a heartbeat."""
+    """The settings of a TCP or HTTP check, such as `{"http": "/health"}`. Empty for a TTL check."""
     host: str = ""
     """The host that the check connects to; empty for the instance's own address."""
     ttl: float = 0.0
     """Seconds after a heartbeat at which the check becomes critical."""
     remove_after: float = 0.0
-    """Seconds in the state critical after which the instance is removed; 0: never."""
+    """Seconds that the check may stay critical before its instance is deregistered. 0 means forever."""
     verdict: Verdict | None = None
     """The check's state. A request may pass None: an existing check then keeps its state, and a new one is critical."""
     output: str = ""
@@ -81,25 +84,28 @@ class RegisteredCheck(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Registration(msgspec.Struct, frozen=True, array_like=True):
-    """An instance that an application has announced to its agent. It is stored, so new fields come last."""
+    """A service instance that an application registered with its agent.
+
+    Fields are saved by position, so add new fields last.
+    """
 
     definition: ServiceDefinition
     checks: tuple[RegisteredCheck, ...] = ()
     maintenance: str | None = None
     """The reason, while the instance is in maintenance."""
     lease: float = 0.0
-    """Seconds that the owning client has to reconnect after the rpc process exits; 0 if not tied to a connection."""
+    """Seconds to await the client's reconnection after the rpc process exits. 0 for a persistent registration."""
     is_configured: bool = False
-    """Whether this is a configured service with a TTL check, which only a reload can change."""
+    """Whether this is a configured service with a TTL check, so clients cannot replace or deregister it."""
     has_host_address: bool = False
     """Whether the instance's address belonged to this host at registration."""
 
 
 class RecordVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One version of a node's service record, with its hash."""
+    """A hashed snapshot of a node's service instance list."""
 
     digest: str = ""
     record: bytes = b""
-    """The compressed service record."""
+    """The encoded and compressed instance list."""
     size: int = 0
     """Total size of the record's uncompressed entries, in bytes."""

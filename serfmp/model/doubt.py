@@ -1,21 +1,22 @@
-"""Decides when an agent's view of its cluster may be stale (*doubt*). See docs/concepts/partitions.md.
+"""Decides when an agent's view of its cluster may be stale, a condition that the code calls *doubt*.
 
-1. **New.** An agent knows nothing until it has exchanged its members, records and values with a peer. An agent without
-   seeds waits `NEW_TIME` for that. Until then it answers from what it has stored, or with an error, never with "none".
-2. **Minority.** The *peak* is the highest number of members that were alive together within `last_list_timeout`, less
-   those that have left since. An agent that reaches half of the peak or less may be partitioned. For a service that
-   would be empty, it then serves the last known instances. Lost members get `GRACE` seconds to return after the agent
-   restarts or regains its majority.
-3. **Effects.** Doubt changes service discovery answers (`serfmp.model.services.answers`). Handlers still see failures,
-   unless the agent is *outnumbered*: it reaches less than half of the peak. So failover works with two nodes. Commands
-   that change the cluster fail while `Completeness.reason` is set, unless given `-force`.
+There are two main causes (see docs/concepts/partitions.md):
 
-Only `judge` decides which doubt an agent has. The agent publishes the result, and commands get it from `read_doubt`.
-Only `_CONDITIONS` decides what it may then claim about members and services. The agent's own processes ask
-`Completeness.allows`. Clients get the result with each answer about a service, as its `Freshness`.
+1. **The agent is new.** Until it has synced with a peer, it returns stored data or an error, but never "not found". An
+   agent without seeds stops waiting for a peer after `NEW_TIME`.
+2. **The agent may be partitioned.** It assumes so when it reaches at most half of the *peak* cluster size. The peak is
+   the highest live member count within `last_list_timeout`, not counting members that have since left. Members that
+   failed within that period are called *lost*. The agent serves their last known instances for any service that would
+   otherwise be empty. After a restart or a regained majority, it keeps doing so for up to `GRACE` seconds.
 
-`serfmp.services.detector.doubt_tracker` supplies the facts, and publishes the results. Times are seconds of one
-monotonic clock.
+Doubt affects service lookups (`serfmp.model.services.answers`). To let a two-node cluster fail over, handlers are told
+about failed instances as long as the agent can contact at least half of the peak. While `Completeness.reason` is set,
+commands that change the cluster require `-force`.
+
+`serfmp.services.detector.doubt_tracker` publishes the result of `judge`. Check `Completeness.allows` before reporting
+that a member or service does not exist.
+
+All times are seconds on the same monotonic clock.
 """
 
 from __future__ import annotations
@@ -31,25 +32,28 @@ from serfmp.model.members import Member
 from serfmp.text.plurals import counted, first_few
 
 COMPLETENESS_TABLE: Final = "outlook"
-"""Name of the detector's table whose only row is the `Completeness`, with an empty key."""
+"""The table that publishes whether the agent's cluster view is current. It maps "" to a `Completeness`."""
 
 LOST_TABLE: Final = "remembered"
-"""Name of the detector's table with a `LostMember` for each lost member with services, while the view is stale."""
+"""Name of the table of `LostMember` rows, which supply last known service instances during a suspected partition."""
 
 VALUES_DOUBT_TABLE: Final = "values-doubt"
-"""Name of the detector's table whose only row is the `ValuesDoubt`, with an empty key."""
+"""The table that publishes whether the key-value store is synced. It maps "" to a `ValuesDoubt`."""
 
 DOUBT_KIND: Final = "doubt_kind"
-"""The `stats` key that holds the agent's `Doubt`, or `none`."""
+"""The `stats` key that reports why the agent's cluster view may be stale. Its value is a `Doubt`, or `none`."""
 
 NEW_TIME: Final = 30.0
-"""Seconds for which an agent without seeds waits to be contacted. This matches Serf's reconnect interval."""
+"""Seconds that a new agent without seeds waits for a peer before assuming that it is alone.
+
+This matches Serf's reconnect interval.
+"""
 
 GRACE: Final = 6.0
-"""Seconds allowed for agents that restarted together, or were partitioned together, to return one by one."""
+"""Seconds to keep treating the cluster view as stale after a restart or partition, while members reconnect."""
 
 WITH_FORCE: Final = "with -force"
-"""Suffix of the errors that suggest `-force`, by which `serfmp rollout` recognizes those errors."""
+"""The last words of an error message that suggests `-force`. `serfmp rollout` detects such errors by this suffix."""
 
 REMOVE_FAILED: Final = "serfmp force-leave -failed"
 """The command that removes permanently lost members. Errors that suggest it end with this string."""
@@ -64,11 +68,11 @@ _NAMES_SHOWN: Final = 3
 
 
 class Doubt(StrEnum):
-    """Why an agent may not know its cluster."""
+    """Why an agent's view of the cluster may be stale."""
 
     NONE = ""
     NEW = "new"
-    """The agent just started and knows of no cluster. It may be alone, so it answers, but never with "not found"."""
+    """The agent just started and knows no peers. It serves lookups, but never reports "not found"."""
     JOINING = "joining"
     """The agent has seeds, or members from before a restart, and has reached none of them."""
     MISSING = "missing"
@@ -80,9 +84,9 @@ class Doubt(StrEnum):
 
 
 class Claim(Enum):
-    """What a response implies by omission, such as "no such service".
+    """A statement, such as "no such service", that an agent with stale data could get wrong.
 
-    A false claim is worse than an error: clients drop omitted entries, but keep them after an error.
+    A false claim is worse than an error, because it makes clients discard working servers.
     """
 
     ALL_MEMBERS = auto()
@@ -98,13 +102,13 @@ class Claim(Enum):
     NONE_USABLE = auto()
     """The service has instances, but none is usable."""
     TEMPLATE_NO_INSTANCE = auto()
-    """Like `NO_INSTANCE`, but used to trigger a `render` handler."""
+    """A template is rendered with no instances for the service."""
     HANDLER_NO_INSTANCE = auto()
-    """Like `NO_INSTANCE`, but reported to a `service-change` handler."""
+    """A `service-change` handler is told that the service has no instances."""
     HANDLER_NONE_USABLE = auto()
-    """Like `NONE_USABLE`, but reported to a `service-change` handler."""
+    """A `service-change` handler is told that none of the service's instances is usable."""
     HANDLER_LOST_IS_DOWN = auto()
-    """A `service-change` handler sees lost members' instances as unreachable. Other readers get them as last known."""
+    """A `service-change` handler is told that instances on recently failed members are unreachable."""
 
 
 class Freshness(StrEnum):
@@ -114,25 +118,26 @@ class Freshness(StrEnum):
     LAST_KNOWN = "last-known"
     """The view may be stale, and the answer is the best that the agent knows. Use it."""
     UNKNOWN = "unknown"
-    """The answer has no usable instance, but the service may have one. Keep the previous answer."""
+    """The agent cannot tell whether a usable instance exists. Clients should keep their previous lookup result."""
 
 
 class Availability(StrEnum):
-    """The state of the best instance in an answer about a service. The `Freshness` of the answer depends on it."""
+    """The state of the healthiest instance that a service lookup found."""
 
     USABLE = "usable"
     DOWN = "down"
-    """An instance on a live member is failing or drained."""
+    """The service has instances on live members, but all are failing or drained."""
     UNREACHABLE = "unreachable"
-    """All instances are on failed members, and none of them is served as last known."""
+    """The lookup found only instances that are marked unreachable because their members failed."""
     ABSENT = "absent"
-    """The answer has no instance."""
+    """The lookup found no instances."""
 
 
 _YES, _NO, _LISTS, _HALF, _BOTH = range(5)
-"""Conditions for allowing a claim.
+"""The conditions under which an agent may give a definite answer, such as "no such service".
 
-In order: always, never, if `has_lists`, unless `is_outnumbered`, and the last two combined.
+`_YES` means always, and `_NO` never. With `_LISTS`, the agent must remember the services of unreachable members. With
+`_HALF`, it must reach at least half of the peak cluster size. `_BOTH` requires both.
 """
 
 _COLUMNS: Final = (Doubt.NONE, Doubt.NEW, Doubt.JOINING, Doubt.MISSING, Doubt.FETCHING, Doubt.CUT_OFF)
@@ -158,16 +163,20 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
     reason: str = ""
     """Why the view may be stale, worded for the operator. Empty for `NONE` and `NEW`."""
     has_lists: bool = False
-    """Whether the agent knows the services of at least one lost member.
+    """Whether the agent remembers which services the unreachable members offered.
 
-    With `CUT_OFF`, it must know those of every lost member.
+    During a partition, this is True only if all are remembered. At other times, remembering one member's services
+    suffices.
     """
     is_outnumbered: bool = False
-    """Whether the agent reaches less than half of the peak cluster size, or did until the current grace period."""
-    is_first_host: bool = False
-    """Whether the agent seems to be the first host up in a cold start.
+    """Whether the agent is on the smaller side of a partition. Stays set briefly after recovery.
 
-    It is `JOINING` with no seed to wait for, and its previous members have had time to find it.
+    The smaller side has strictly less than half of the cluster's recent peak membership.
+    """
+    is_first_host: bool = False
+    """Whether this host seems to be the first to start after the whole cluster was down.
+
+    It has no seed to wait for, and no previous member contacted it in time.
     """
 
     def allows(self, claim: Claim) -> bool:
@@ -189,7 +198,10 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
         return self._rate(has_evidence=has_evidence[availability])
 
     def rate_all(self, availability: Availability) -> Freshness:
-        """Return the freshness of a list of all services. A new agent may be alone, so its empty list is trusted."""
+        """Return how far clients can trust the agent's list of all services.
+
+        A new agent's empty list is trusted, because the cluster may have no other nodes.
+        """
         denies_all = availability is Availability.ABSENT and self.doubt is not Doubt.NEW
         return self._rate(has_evidence=self.allows(Claim.NO_INSTANCE if denies_all else Claim.ALL_SERVICES))
 
@@ -200,7 +212,7 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def explanation(self) -> str:
-        """Why an answer is not `CURRENT`. Unlike `reason`, it is also set for a new agent."""
+        """Why the agent's data may be stale. Unlike `reason`, this also covers a newly started agent."""
         return self.reason or JUST_STARTED
 
     @property
@@ -213,9 +225,9 @@ class ValuesDoubt(msgspec.Struct, frozen=True, array_like=True):
     """Whether an agent may lack keys, because it has not synced its key-value map with a peer."""
 
     reason: str = ""
-    """Why keys may be missing, worded for the operator; empty if the map is current."""
+    """A message telling the operator why the local key-value store may lack keys. Empty if the store is current."""
     is_partial: bool = False
-    """Whether the key-value map has never been complete, as opposed to merely outdated."""
+    """Whether the local key-value store has never held a complete copy of the data."""
 
     def forbids(self, *, is_empty: bool, is_list: bool) -> bool:
         """Return whether a read must fail, because its result could wrongly omit keys."""
@@ -241,11 +253,11 @@ class Peak(msgspec.Struct):
     """Called with the name of each member whose entry in `lost` has changed."""
     lost: dict[str, LostMember] = {}
     shortfall: int = 0
-    """How many members are missing from the peak: the number of lost members, or fewer if new ones replaced them."""
+    """How many live members the cluster is short of its recent peak size."""
     doubted_until: float = -math.inf
-    """When the agent's latest period in a minority ends, including the grace period; infinite while it lasts."""
+    """When the agent will stop suspecting a partition. Infinite while it lacks a majority."""
     is_outnumbered: bool = False
-    """Whether the agent, when last in a minority, reached less than half of the peak cluster size."""
+    """Whether the latest partition left this agent on the smaller side. False for an even split."""
     _reached: int = 0
 
     def note_loss(self, row: LostMember) -> None:
@@ -255,7 +267,7 @@ class Peak(msgspec.Struct):
         self.on_change(row.member.name)
 
     def fill_place(self, name: str) -> None:
-        """Reduce `shortfall` because a new member joined, or a lost member returned or left."""
+        """Count one fewer missing member, because `name` joined, returned or left gracefully."""
         self.shortfall = max(0, self.shortfall - 1)
         if self.lost.pop(name, None) is not None:
             self.on_change(name)
@@ -271,12 +283,13 @@ class Peak(msgspec.Struct):
         self.shortfall = min(self.shortfall, len(self.lost))
 
     def follow_minority(self, now: float, alive: int, *, is_answered: bool, is_joining: bool) -> None:
-        """Update `doubted_until` according to whether the agent is in a minority.
+        """Check whether the agent is on the minority side of a partition, and update `doubted_until`.
 
-        `alive` includes the agent itself. A majority found by joining needs no grace period.
+        `alive` is the number of live members, including this agent. That number falls slowly in a partition, because
+        failures are detected one by one. So callers pass `is_answered=False` when hardly any probes succeed. A single
+        failed member is then enough for the agent to consider itself isolated.
 
-        Members fail one by one, and services would be empty meanwhile. So an agent that has lost a member, and whose
-        probes hardly any member answers, counts as reaching only itself.
+        After the majority returns, missing members get `GRACE` seconds to reconnect, unless the agent `is_joining`.
         """
         reached = alive if is_answered else 1
         if self.lost and 2 * reached <= alive + self.shortfall:
@@ -358,9 +371,9 @@ def describe_unsynchronized(completeness: Completeness, values: ValuesDoubt) -> 
 
 
 def read_doubt(stats: Mapping[str, str], uptime: float = math.inf) -> Doubt:
-    """Return an agent's `Doubt`, from the `serf` section of its statistics.
+    """Return why an agent's cluster view may be stale, given the `serf` section of its statistics.
 
-    Agents up to 0.4.0 do not publish the kind, so it is inferred from their messages and `uptime`.
+    Agents up to 0.4.0 report no `Doubt` value, so it is inferred from their other statistics and `uptime`.
     """
     if DOUBT_KIND in stats:
         return next((kind for kind in Doubt if kind == stats[DOUBT_KIND]), Doubt.NONE)
@@ -371,7 +384,7 @@ def read_doubt(stats: Mapping[str, str], uptime: float = math.inf) -> Doubt:
 
 
 def infer_freshness(doubt: str, *, has_usable: bool) -> Freshness:
-    """Infer an answer's freshness from `doubt`, the reason why it may be stale, and whether any instance is usable."""
+    """Infer how reliable a service lookup is. A non-empty `doubt` means that the agent's view may be stale."""
     if not doubt:
         return Freshness.CURRENT
     return Freshness.LAST_KNOWN if has_usable else Freshness.UNKNOWN
@@ -388,7 +401,7 @@ def awaits_values(stats: Mapping[str, str]) -> bool:
 
 
 def describe_refusal(stats: Mapping[str, str]) -> str:
-    """Return why a command must not change the cluster through an agent, and how to fix that; empty if it may."""
+    """Return an error message if the agent's view is too stale to safely change the cluster, or ""."""
     reason = stats.get("doubt")
     if not reason:
         return ""

@@ -1,4 +1,7 @@
-"""Events for handlers and RPC streams. Their `sequence` counts all events of the agent from 1."""
+"""Events for handlers and RPC streams.
+
+The detector numbers its events sequentially, starting at 1. Events created elsewhere have the `sequence` 0.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from serfmp.model.values import ValueEntry
 
 
 class EventKind(IntEnum):
-    """Kinds of events."""
+    """The kinds of events that can trigger handlers."""
 
     MEMBER_JOIN = 0
     MEMBER_LEAVE = 1
@@ -33,7 +36,7 @@ class EventKind(IntEnum):
 
 
 class MembersChanged(msgspec.Struct, frozen=True, array_like=True, tag="member-event"):
-    """Members have joined, left, failed, changed their tags, or were removed."""
+    """An event reporting a membership change: a join, leave, failure, tag update or removal."""
 
     sequence: int
     kind: EventKind
@@ -83,10 +86,9 @@ Event = MembersChanged | UserEventReceived | QueryReceived
 
 
 class ValueChanged(msgspec.Struct, frozen=True, array_like=True, tag="value-event"):
-    """A key-value write that a handler has not handled yet.
+    """A key-value write that a handler has not processed yet.
 
-    Values are state, so the detector does not send this event: a worker derives it from its copy of the key-value
-    store.
+    Workers generate this event from their copy of the store. The detector never sends it.
     """
 
     entry: ValueEntry
@@ -116,7 +118,7 @@ The details are a JSON object with `tags`, `meta` and `weights`. As text they ar
 
 
 class ServiceChanged(msgspec.Struct, frozen=True, array_like=True, tag="service-event"):
-    """A service's instances differ from those that a handler last got. A worker creates this, like `ValueChanged`."""
+    """An event that a worker generates when a service's instances have changed since the handler's last run."""
 
     name: str
     before: ServiceInstances | None = None
@@ -133,9 +135,9 @@ class ServiceChanged(msgspec.Struct, frozen=True, array_like=True, tag="service-
 
 
 class HandlersChanged(msgspec.Struct, frozen=True, array_like=True, tag="handlers-changed"):
-    """A reload has changed the event handlers. The events after this one are for the new handlers.
+    """Marks the point in the event stream where a reload changed the handlers.
 
-    `handlers` has the handlers of each worker process, by its name, in the form of `HandlerSpec.to_plain`.
+    `handlers` maps each worker's name to its new handlers, serialized by `HandlerSpec.to_plain`.
     """
 
     sequence: int

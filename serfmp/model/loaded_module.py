@@ -1,4 +1,4 @@
-"""What the supervisor sends to workers about a module with Python handlers, after its trial import."""
+"""Describes a loaded Python handler module, so that the supervisor can send it to workers."""
 
 import msgspec
 
@@ -15,4 +15,4 @@ class LoadedModule(msgspec.Struct, frozen=True):
     directory: str = ""
     """The module's directory, with symlinks resolved; empty for an installed module."""
     handlers: tuple[HandlerSpec, ...] = ()
-    """The module's handlers and checks. They travel with the code, so both always come from the same reload."""
+    """The module's handlers and checks, sent together with its code so that their versions always match."""

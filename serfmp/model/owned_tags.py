@@ -1,4 +1,4 @@
-"""The values from which an agent derives its own tags (`serfmp.model.services.announcing`)."""
+"""Types and constants for the node tags that the agent, rather than the operator, manages."""
 
 from __future__ import annotations
 
@@ -19,31 +19,37 @@ ORCHESTRATION_FILTER: Final = {ORCHESTRATION_TAG: f"^{ORCHESTRATION_VALUE}$"}
 """The query tag filter that selects members with orchestration enabled."""
 
 ORCHESTRATION_QUERIES: Final = "_serfmp_"
-"""Prefix of the queries that an agent with orchestration hides from handlers and streams."""
+"""Name prefix of serfmp's internal queries.
+
+With the `orchestration` setting on, handlers and streams never see them.
+"""
 
 ROLLOUT_QUERY: Final = f"{ORCHESTRATION_QUERIES}run"
 """The query that drives a rollout on its targets."""
 
 DRAINS_TABLE: Final = "drains"
-"""Name of the detector's table with a `Drain` for each owner and service, by `Drain.key`."""
+"""The table that lists which local services were taken out of rotation. It maps `Drain.key` to `Drain`."""
 
 KEY_SEPARATOR: Final = "\0"
 
 
 def has_orchestration(tags: Mapping[str, str]) -> bool:
-    """Return whether a member has orchestration enabled. A `serfmp` tag with another value is the operator's own."""
+    """Return whether a member's tags advertise that its `orchestration` setting is on.
+
+    Only `serfmp=1` counts, because operators may have their own `serfmp` tag.
+    """
     return tags.get(ORCHESTRATION_TAG) == ORCHESTRATION_VALUE
 
 
 class LocalService(msgspec.Struct, frozen=True, array_like=True):
-    """A service of the local node. Without a check it is up, unless the node is drained."""
+    """A service on the local node. A service with no health check counts as up unless it or the node is drained."""
 
     name: str
     """The service name, in lower case."""
     port: int
     is_checked: bool
     definition: ServiceDefinition | None = None
-    """The full service definition; None if the service has only a name and a port."""
+    """The full service definition; None if a `svc.NAME=PORT` tag describes the service completely."""
 
     @property
     def id(self) -> str:
@@ -52,10 +58,10 @@ class LocalService(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Drain(msgspec.Struct, frozen=True, array_like=True):
-    """A drain of one local service, or of the whole node."""
+    """Records that a local service, or the whole node, was taken out of rotation."""
 
     owner: str
-    """The part of the agent that drained the node, such as `rollout NAME`. Empty for the operator."""
+    """Who requested the drain, such as `rollout deploy`. Empty for the operator."""
     reason: str
     since: float
     """When the drain began, in seconds since the epoch."""
@@ -64,19 +70,28 @@ class Drain(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def key(self) -> str:
-        """Owner and service as one string. The state file stores it in the owner field, so older agents can read it."""
+        """The drain's owner and service, joined into one string.
+
+        For compatibility with older agents, the state file stores this as the owner.
+        """
         return f"{self.owner}{KEY_SEPARATOR}{self.service}" if self.service else self.owner
 
 
 class Disappearance(StrEnum):
-    """When a service went missing. The agent cannot tell a crash from a deliberate stop."""
+    """The deploy phase during which a service disappeared from a node.
+
+    The phase hints at the cause, since the agent cannot tell a crash from a deliberate stop.
+    """
 
     IN_RUN = "in-run"
-    """An unfinished or failed run may have taken the service down. Also used for `expected_services`."""
+    """An unfinished or failed deploy may have taken the service down.
+
+    This is also the phase reported for services listed in `expected_services`.
+    """
     AFTER_RUN = "after-run"
     """The service disappeared after the rollout's last run on the node."""
     BEFORE_DEPLOY = "before-deploy"
-    """The rollout's last run on the node succeeded, and a later deploy skipped the node."""
+    """A previously deployed service was already gone when a later deploy began and skipped the node."""
 
 
 MISSING_GAUGE: Final = "serfmp.service.missing."
@@ -88,6 +103,6 @@ class MissingService(msgspec.Struct, frozen=True, array_like=True):
 
     name: str
     rollout: str
-    """The name of the rollout that deployed it; empty if `expected_services` declares it."""
+    """The rollout that deployed the service; empty for services from the `expected_services` setting."""
     since: Disappearance
     is_drained: bool = False

@@ -9,9 +9,9 @@ _Result = TypeVar("_Result")
 
 
 def loads_older_pickles(result: type[_Result]) -> type[_Result]:
-    """Decorate a frozen dataclass with slots, so that the fields that a pickle lacks get their defaults.
+    """Class decorator that fills in defaults for fields missing from older pickles.
 
-    Such a pickle holds the values of the fields in order. Without this, reading a newer field raises AttributeError.
+    Use it on frozen, slotted dataclasses. These pickle their fields by position, so add new fields last.
     """
     result.__setstate__ = _set_state  # type: ignore[attr-defined]
     return result

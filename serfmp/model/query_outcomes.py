@@ -1,8 +1,9 @@
-"""The codes with which a node reports on a query whose sender has asked for outcomes.
+"""Status codes with which a node tells a query's sender what happened, such as "the handler failed".
 
-A *report* is a code, optionally followed by a space and details for people. Codes are part of the protocol, and never
-change their meaning. A success needs no code, because it is an ordinary response. Only `serfmp.client.query_outcomes`
-turns codes into states and sentences.
+Nodes send these codes only if the sender asks for them. A *report* is a code, optionally followed by a space and
+human-readable details. Success needs no code, because the node sends an ordinary response.
+
+Codes are part of the protocol, so their meanings must never change. `serfmp.client.query_outcomes` interprets them.
 """
 
 from enum import StrEnum
@@ -12,9 +13,9 @@ class Code(StrEnum):
     """A query's status on a node. `HANDLER` and `CLIENT` are sent in acks; the other codes are final."""
 
     HANDLER = "handler"
-    """The node waits for its handlers."""
+    """The node's handlers for the query are queued or still running."""
     CLIENT = "client"
-    """The node waits for an RPC client that streams the query."""
+    """The node is waiting for a subscribed RPC client to respond."""
     FAILED = "failed"
     """A handler with a filter for this query's name failed. The details describe the failure."""
     NO_HANDLER = "no-handler"
@@ -25,9 +26,9 @@ class Code(StrEnum):
     LOST = "lost"
     """The node itself does not know how a handler ended."""
     TOO_LARGE = "too-large"
-    """A success whose output exceeds the limit."""
+    """The handler succeeded, but its output exceeds the size limit for query responses."""
     UNDELIVERED = "undelivered"
-    """A success whose long output could not be sent over TCP."""
+    """The handler succeeded, but its output was too long for UDP and could not be sent over TCP."""
 
 
 def encode_report(code: Code, details: bytes = b"") -> bytes:

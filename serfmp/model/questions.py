@@ -11,7 +11,7 @@ import msgspec
 
 if TYPE_CHECKING:
     Body: TypeAlias = int | float | str | bytes | msgspec.Struct | Sequence["Body"] | Mapping[str, "Body"] | None
-    """What processes can send each other. Without a more exact type, structs and tuples arrive as lists or maps."""
+    """Data that processes can send each other. Tuples and array-like structs become lists; other structs, dicts."""
 else:
     Body = Any  # msgspec refuses recursive aliases
 
@@ -22,7 +22,7 @@ Callback = Callable[[AnswerT | None, str], None]
 
 
 class Question(msgspec.Struct, Generic[AnswerT], frozen=True, array_like=True):
-    """Base of all requests."""
+    """Base class for requests between an agent's processes."""
 
     def read_answer(self, value: Body) -> AnswerT | None:
         """Convert an answer from plain data to this request's answer type. None stays None."""
@@ -62,7 +62,7 @@ class DumpMetrics(Question[str], frozen=True):
 
 
 class Responders(msgspec.Struct, frozen=True, array_like=True):
-    """Who can respond to a query on this node."""
+    """Whether any local handler or RPC client listens for a query."""
 
     has_handler: bool
     has_client: bool
@@ -70,6 +70,6 @@ class Responders(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FindResponders(Question[Responders], frozen=True):
-    """Ask the rpc process who receives queries with this name. Only it knows both the handlers and the streams."""
+    """Ask the rpc process whether any handler or subscribed client listens for the query `name`."""
 
     name: str

@@ -1,4 +1,4 @@
-"""Requests that change the registrations of the local node. Except for heartbeats, the answer waits for the disk."""
+"""Requests about local service registrations. All changes except heartbeats are saved to disk before the reply."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ UNKNOWN_INSTANCE: Final = "unknown instance"
 """Prefix of the error that tells an application to register again."""
 
 NOT_STORED: Final = "the change is made, but a restart may undo it"
-"""Prefix of the error for a change that could not be persisted: the agent's fault, not the request's."""
+"""The error prefix for a valid change that could not be saved to disk."""
 
 
 class RegisterRequest(Question[None], frozen=True, tag="register"):
@@ -27,9 +27,9 @@ class DeregisterRequest(Question[None], frozen=True, tag="deregister"):
 
     id: str
     is_release: bool = False
-    """Whether the connection that held the instance has ended.
+    """Whether the request targets a registration tied to a client connection, rather than a persistent one.
 
-    If true, only a registration with a `lease` is removed; if false, only one without.
+    A registration of the other kind is never removed.
     """
 
 
@@ -54,7 +54,7 @@ class MaintenanceRequest(Question[None], frozen=True, tag="maintenance"):
 
 
 class HeartbeatRequest(Question[None], frozen=True, tag="heartbeat"):
-    """Set a check's state, and restart its TTL. The answer does not wait for the disk."""
+    """Set a check's state and restart its TTL, without waiting for a disk write."""
 
     check_id: str
     verdict: Verdict
@@ -62,7 +62,7 @@ class HeartbeatRequest(Question[None], frozen=True, tag="heartbeat"):
 
 
 class HeartbeatAgesRequest(Question[dict[str, float]], frozen=True, tag="heartbeat-ages"):
-    """Ask for the seconds since the last heartbeat of each check, for a rollout's health gate. It changes nothing."""
+    """A read-only request for the seconds since each TTL check's last heartbeat. Rollouts use it to verify health."""
 
 
 RegistryRequest = (

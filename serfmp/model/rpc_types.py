@@ -1,8 +1,8 @@
-"""Reads the records of the RPC protocol, by the annotations of their classes.
+"""Validates and converts RPC messages according to their type annotations.
 
-A *record* is a `TypedDict` whose keys are those on the wire. Senders and receivers use the same class, so mypy checks
-both sides, and a short command needs no msgspec. A key may have the type `str`, `bytes`, `bool`, `int`, `float`, `Any`
-or another record, or a `Sequence` or a `Mapping` (with string keys) of these types. `Annotated[int, LOWEST, HIGHEST]`
+A *record* is a `TypedDict` whose keys are those on the wire. This lets mypy check both senders and receivers, and
+spares CLI commands from importing msgspec. A key may have the type `str`, `bytes`, `bool`, `int`, `float`, `Any` or
+another record, or a `Sequence` or a `Mapping` (with string keys) of these types. `Annotated[int, LOWEST, HIGHEST]`
 limits a number. `NotRequired` and `| None` say that a writer may leave the key out, or send nil. A reader always gets
 all keys.
 
@@ -10,7 +10,7 @@ all keys.
 
 - nil, or a missing key, is the zero value of the type. Unknown keys are ignored.
 - Text may come as bytes, and bytes as text or as a list of numbers.
-- A map may come as the list of its values, and a list of texts as a map, whose keys and values are then its items.
+- A record may come as the list of its values, and the list `["a", "b"]` as the map `{"a": "b"}`.
 
 Anything else raises `WireError`. Text that is not UTF-8 has surrogate escapes.
 """
@@ -30,7 +30,7 @@ from serfmp.wire.msgpack_raw import Decoded, flag, integer, items, mapping, raw,
 T = TypeVar("T")
 
 _SLICE: Final = 128
-"""Number of items of a list that are checked together. They stay in the CPU cache."""
+"""Number of list items to type-check per batch, chosen to fit the CPU cache."""
 
 
 def read(kind: type[T], value: Decoded) -> T:
@@ -40,7 +40,7 @@ def read(kind: type[T], value: Decoded) -> T:
 
 
 class _Reader:
-    """Converts values of one type. `are_exact(values)` returns whether none of them needs conversion."""
+    """Converts values of one type. If `are_exact(values)` is true, their conversion can be skipped."""
 
     def __init__(
         self, read: Callable[[Decoded], Any], are_exact: Callable[[Sequence[Any]], bool] = lambda _values: False
@@ -72,7 +72,7 @@ def _record_reader(kind: type) -> _Reader:
         return {key: read_field(get(key)) for key, read_field in readers}
 
     def are_exact(records: Sequence[Any]) -> bool:
-        """Return whether no record needs conversion. Checking by key is three times as fast as by record."""
+        """Return whether all records already have the declared types. Checks column by column, for speed."""
         if not (_are_all(dict, records) and set(map(len, records)) == {len(fields)}):
             return False
         try:
@@ -128,13 +128,13 @@ _PLAIN: Final[dict[object, _Reader]] = {
 
 
 class Purpose(Flag):
-    """What a token is for. A request is allowed if its token and its command or endpoint have a purpose in common."""
+    """The permissions that a token grants. A command may accept several, and any one of them suffices."""
 
     NONE = 0
     READ = auto()
     """See the state of the cluster."""
     REGISTER = auto()
-    """Change and see the registrations of the agent's node."""
+    """Permission to list, register, update and deregister service instances on the local node."""
     CONTROL = auto()
-    """Do anything beyond reading and registering. Only the `rpc_auth` token allows this."""
+    """Permission to control the agent. Only the `rpc_auth` token grants it."""
     ALL = READ | REGISTER | CONTROL

@@ -1,7 +1,8 @@
 """The options of a handler: how it runs, queues and retries.
 
-Field defaults apply to handlers in string form. The `object` and `render` forms, and each `order`, may override them.
-Times are in seconds, sizes in bytes; 0 disables `timeout` and the `max_…` limits.
+The defaults here apply to handlers configured as a string. Handlers that are configured as an object, render a template
+or set `order` may have other defaults. Times are in seconds, sizes in bytes; 0 disables `timeout` and the `max_…`
+limits.
 """
 
 import os
@@ -41,7 +42,7 @@ UNTIL_DONE: Final = 1 << 62
 """Default number of retries of a handler that renders a file: effectively unlimited."""
 
 BACKOFF_LIMIT: Final = 300.0
-"""Longest delay before a retry."""
+"""Maximum seconds between retries."""
 
 RETRIES_MAX: Final = 100
 NICE_MAX: Final = 19
@@ -50,7 +51,7 @@ EVENT_NICE: Final = 10
 """Default `nice` increment of handler runs other than queries, so that the host's services get the CPU first."""
 
 QUERY_NICE: Final = 0
-"""Default `nice` increment of query handlers, as for checks. With `EVENT_NICE` they would time out on a busy host."""
+"""Default `nice` increment for query handlers. At a lower priority, queries would time out on busy hosts."""
 
 
 class Order(StrEnum):
@@ -115,7 +116,10 @@ class RunPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     """Increment to the agent's nice value; None: `choose_nice` decides."""
     limits: Annotated[Limits, Option(_limits)] = NO_LIMITS
     environment: Annotated[tuple[str, ...] | None, Option(_variables, "env")] = None
-    """Names of the agent's environment variables that the handler inherits; None: all but any withheld secrets."""
+    """The names of the environment variables that the handler inherits from the agent.
+
+    None means all variables, although secrets may still be hidden (see `HandlerSpec.withholds_secrets`).
+    """
     environment_file: Annotated[str, Option(read_text, "env_file")] = ""
     """File with additional environment variables, read at each run. A leading `-` makes the file optional."""
     directory: Annotated[str, Option(_directory, "cwd")] = ""
@@ -127,7 +131,7 @@ class RunPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     report_errors: Annotated[bool, Option(read_flag)] = False
     """Whether a query's sender gets the tail of a failed run's standard error."""
     response_limit: Annotated[int, Option(size(LONG_RESPONSE_LIMIT))] = 0
-    """Maximum bytes of a query response that is sent by TCP because it exceeds a packet."""
+    """Maximum bytes of a query response sent over TCP. TCP is used only if the response is too large for UDP."""
     max_runs: Annotated[int, Option(whole(0, 2**62))] = 0
     """Number of runs after which a Python handler's process is replaced."""
     max_memory: Annotated[int, Option(size(2**62))] = 0
@@ -162,7 +166,7 @@ class QueuePolicy(msgspec.Struct, frozen=True, omit_defaults=True):
     retries: Annotated[int, Option(whole(0, RETRIES_MAX), defaults={"render": UNTIL_DONE})] = 0
     """Number of retries after a failed run."""
     backoff: Annotated[float, Option(read_seconds)] = 1.0
-    """Delay before the first retry. It doubles with each retry."""
+    """Delay before the first retry. It doubles with each retry, up to `BACKOFF_LIMIT` (less for templates)."""
 
 
 DEFAULT_QUEUE: Final = QueuePolicy()

@@ -16,7 +16,7 @@ class ValueState(StrEnum):
     """The member stored the write, and has no handler for the key."""
     PENDING = "pending"
     FAILED = "failed"
-    """The last run of a handler has failed."""
+    """One of the member's handlers failed to apply the write."""
     REPLACED = "replaced"
     """The member has another write of the key that supersedes this write."""
     LACKING = "lacking"
@@ -40,7 +40,7 @@ class Goal(StrEnum):
 
 
 class MemberValue(msgspec.Struct, frozen=True, array_like=True):
-    """The state of a write on one member with `orchestration`."""
+    """The progress of a key-value write on one member."""
 
     node: str
     is_stored: bool
@@ -48,9 +48,9 @@ class MemberValue(msgspec.Struct, frozen=True, array_like=True):
     state: ValueState
     detail: str = ""
     is_absent: bool = False
-    """Whether the member has failed and does not count toward a majority.
+    """Whether the member has failed and is left out when counting a majority.
 
-    This applies only if the agent knows that it is not itself partitioned.
+    Always False while the local agent may be partitioned, since the member could still be running.
     """
 
     @property
@@ -60,12 +60,15 @@ class MemberValue(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ValueStatus(msgspec.Struct, frozen=True, array_like=True):
-    """The state of a write on all members with `orchestration` that have not left, sorted by name."""
+    """The replication status of a key-value write on all current members that have `orchestration` enabled.
+
+    `members` is sorted by name, and includes failed members.
+    """
 
     version: int
     members: tuple[MemberValue, ...]
     doubt: str = ""
-    """Why there may be members missing from this list; empty if the agent knows its cluster."""
+    """Why `members` may be incomplete; normally empty."""
 
     @property
     def lacking(self) -> tuple[str, ...]:
@@ -80,7 +83,7 @@ class ValueStatus(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """The unconfirmed members that make a wait fail: live ones and, without a majority, failed ones too."""
+        """The members that must still confirm the write. Failed members are excused once a majority has stored it."""
         if not self.has_majority:
             return self.lacking
         return tuple(one.node for one in self.members if not one.is_stored and one.state is not ValueState.DOWN)

@@ -1,4 +1,4 @@
-"""What the detector publishes about the key-value store. `serfmp.values` has the rules."""
+"""The key-value data that the detector publishes to other processes. `serfmp.values` implements replication."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ VALUES_TABLE: Final = "values"
 """Name of the detector's table with a `ValueEntry` for each key, tombstones included."""
 
 RELEASES_PREFIX: Final = "serfmp/release/"
-"""Prefix of the keys that store the desired releases of rollouts."""
+"""Prefix of the keys that store which release hosts should run."""
 
 NEEDS_ORCHESTRATION: Final = (
     "the key-value store requires orchestration: start the agent with -orchestration, or set orchestration = true"
@@ -18,11 +18,11 @@ NEEDS_ORCHESTRATION: Final = (
 
 
 class ValueEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The latest write of a key."""
+    """An entry in the key-value store: the latest write to one key."""
 
     key: str
     version: int
-    """The write's time in epoch milliseconds, raised if necessary above the version that the writer knew."""
+    """The write's timestamp in epoch milliseconds, increased if needed to exceed the key's previous version."""
     writer: str
     """Name of the node that made the write."""
     value: bytes | None
@@ -30,9 +30,12 @@ class ValueEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes = b""
     """An 8-byte hash of the fields above. It identifies the write, because two writes can share a version."""
     by: str = ""
-    """The writing client's self-reported `USER@HOST`, or empty. It is not hashed, because version 0.2.0 drops it."""
+    """The `USER@HOST` that the writing client reported, if any.
+
+    `digest` does not cover this field, because 0.2.0 agents drop it.
+    """
 
     @property
     def rank(self) -> tuple[int, bytes]:
-        """The order of the writes of one key: the highest wins."""
+        """The sort key for resolving conflicting writes. The write with the highest rank wins."""
         return self.version, self.digest

@@ -1,7 +1,7 @@
-"""What a service is: its definition, its tags and records, and the instances that any agent reads from them.
+"""Data types and parsers for services and their instances.
 
-The configuration, the client and the rpc process need these on every agent. `serfmp.services` has the feature that
-checks and announces services, and describes how both packages work together.
+The configuration loader, client and rpc process share this package. See `serfmp.services` for health checking,
+announcements and an overview.
 """
 
 from typing import TYPE_CHECKING

@@ -1,7 +1,9 @@
-"""Derives the tags that an agent owns and the operator cannot change: `svc.NAME`, `svc-record`, `drain`, `serfmp`.
+"""Computes the node tags that the agent manages itself: `svc.NAME`, `svc-record`, `drain` and `serfmp`.
 
-Room for them is reserved as if every service were down and the node drained. So a change of state cannot fail.
-Services for which no room is left are only in the record, where Serf and agents before 0.3.0 do not see them.
+The operator cannot change those that this agent's settings use (`owned_keys`). A node's tags have a size limit, so the
+agent reserves space for their longest form, with all services down and the node drained. State changes therefore always
+fit. A service whose tag does not fit appears only in the node's service record, which Serf and agents before 0.3.0
+cannot read.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ def derive_tags(
 ) -> dict[str, str]:
     """Return the tags to announce: the operator's `tags` and the agent-managed tags.
 
-    A drain also marks the operator's own `svc.` tags as down.
+    With `is_drained`, every service tag is marked as down (`svc.web=80:down`), including those in `tags`.
     """
     derived = dict(tags)
     derived.update(
@@ -64,7 +66,10 @@ def drain_services(tags: Mapping[str, str], services: Collection[str]) -> dict[s
 def choose_tagged(
     tags: Mapping[str, str], services: Sequence[LocalService], orchestration: bool, *, registration: bool
 ) -> tuple[LocalService, ...] | None:
-    """Return the services that get their own `svc.` tag; None if tags suffice, so that no service record is needed."""
+    """Choose which services get a `svc.` tag in addition to the service record.
+
+    Return None if the node needs no record, because tags describe every service.
+    """
     are_plain = all(service.definition is None for service in services)
     if not registration and are_plain and (not services or _size(_largest(tags, services, orchestration)) <= META_MAX):
         return None
@@ -86,9 +91,9 @@ def validate_tags_stay(
     *,
     registration: bool,
 ) -> None:
-    """Raise `UserError` if new tags and services would leave no room for an unchanged service's tag.
+    """Raise `UserError` if new tags or services would leave no room for an existing service's node tag.
 
-    Serf and older agents would lose that service while it runs.
+    The running service would become invisible to Serf and older agents.
     """
     before = choose_tagged(*former, orchestration, registration=registration)
     after = choose_tagged(*wanted, orchestration, registration=registration)
@@ -133,7 +138,7 @@ def validate_room(
     is_drained: bool = False,
     registration: bool = False,
 ) -> None:
-    """Raise `UserError` if `tags` contain an agent-managed tag, or if all tags could become too large."""
+    """Raise `UserError` if `tags` use a key reserved for the agent, or leave too little space for the agent's tags."""
     owned = owned_keys(services, orchestration, registration)
     if not owned and not is_drained:
         encode_tags(tags, protocol)

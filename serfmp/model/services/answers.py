@@ -1,12 +1,14 @@
-"""Decides which instances an agent returns for a service, including the last known instances of lost members.
+"""Decides which instances an agent returns when a client looks up a service.
 
-Clients keep their servers after an error, but drop them for an empty list. So an answer starts with the instances in
-the members' tags and service records. While the view may be stale, the last known instances of *lost* members
-(`serfmp.model.doubt`) fill the gaps, and such a service is *stale*. An answer that is still empty becomes an error,
-unless `Completeness.rate` allows it.
+A lookup starts with the instances that members currently advertise. An agent that may be partitioned, or has just
+restarted, fills gaps with the last known instances of unreachable members (`serfmp.model.doubt`). The code calls these
+instances *stale*.
+
+If the result is still empty and `Completeness.rate` considers it unreliable, the lookup fails. An error is safer than a
+wrongly empty result, which would make clients drop their servers.
 
 `assemble` applies these rules for handlers and watches, and `find_stale` for commands and templates. DNS and HTTP apply
-them to each change of their index, which keeps its instances encoded. Rollouts ignore last known instances.
+them incrementally, whenever their catalog changes. Rollouts ignore last known instances.
 """
 
 from __future__ import annotations
@@ -26,16 +28,16 @@ InstanceMap: TypeAlias = dict[tuple[str, str], Instance]
 
 
 def is_served_stale(lost: LostMember, instance: Instance, *, has_passing: bool) -> bool:
-    """Return whether an instance of a lost member is still served to clients.
+    """Return whether clients should still get an instance whose member is unreachable.
 
-    `has_passing`: whether the agent knows a usable (passing or warning) instance. If so, clients are better off without
-    an instance that may be dead, except in the first seconds after a restart, which must not change the answer.
+    Such an instance may be dead, so it is only a fallback for when no other instance is passing or warning
+    (`has_passing` is False). Just after an agent restart it is always served, so that clients notice no change.
     """
     return lost.is_fresh or (instance.state.is_usable and not has_passing)
 
 
 def assemble(known: Iterable[Instance], lost: Iterable[tuple[LostMember, Instance]]) -> InstanceMap:
-    """Return the instances to serve for one service, from the current ones and the last known ones of lost members."""
+    """Merge a service's current instances (`known`) with fallback instances on unreachable members (`lost`)."""
     found = {(one.node, one.id): one for one in known}
     has_passing = any(one.state.is_usable for one in found.values())
     return found | {(one.node, one.id): one for row, one in lost if is_served_stale(row, one, has_passing=has_passing)}
@@ -52,7 +54,7 @@ def find_availability(states: Iterable[ServiceState]) -> Availability:
 
 
 def find_stale(members: Iterable[Member], lost: Collection[LostMember]) -> list[Member]:
-    """Return the lost members whose last known instances are still served, each with only those instances."""
+    """Return copies of the unreachable members, reduced to the last known instances that clients still receive."""
     if not lost:
         return []
     passing = {one.service for member in members for one in instances_of(member) if one.state.is_usable}
@@ -67,7 +69,10 @@ def find_stale(members: Iterable[Member], lost: Collection[LostMember]) -> list[
 
 
 def _with_instances(member: Member, ids: Collection[str]) -> Member:
-    """Return the member with only these instances. An instance that is only a tag has its service's name as ID."""
+    """Return a copy of `member` that advertises only the service instances in `ids`.
+
+    An instance advertised only in a tag has its service name as its ID.
+    """
     recorded = [one for one in read_record(member.record) if one.definition.id in ids]
     tags = {
         key: value

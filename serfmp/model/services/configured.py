@@ -1,8 +1,10 @@
-"""Parses the setting `services`, and checks the limits that its entries share.
+"""Parses the `services` setting, and checks the number and total size of the services.
 
-The string form is that of `-service`: `web:8080` has a TCP check, and `web:8080/health` or `web:8080=URL` an HTTP
-check. An object becomes a `ServiceSpec`, or a `Registration` if it has a check with `ttl`: the agent registers such a
-service itself, because only registrations take heartbeats.
+An entry is a string or an object. Strings use the syntax of the `-service` flag: `web:8080` gets a TCP check, while
+`web:8080/health` and `web:8080=URL` get an HTTP check.
+
+Most entries become a `ServiceSpec`. An entry with a TTL check becomes a `Registration` instead, because the agent
+accepts heartbeats only for registered services.
 """
 
 import re
@@ -22,7 +24,7 @@ from serfmp.model.services.specs import ServiceSpec, parse_service
 from serfmp.text.faults import Fault, FaultsError, at
 
 _STATE_SIZE: Final = 64
-"""Estimated bytes of a service record entry, excluding the definition and the copies of its ID and name."""
+"""Estimated fixed overhead of each instance in a service record, in bytes."""
 
 _FORMS: Final = (
     "use NAME:PORT for a TCP check, such as web:8080; for an HTTP check, use web:8080/health or "
@@ -31,7 +33,10 @@ _FORMS: Final = (
 
 
 def parse_services(entries: Iterable[object]) -> tuple[tuple[ServiceSpec, ...], tuple[Registration, ...]]:
-    """Return the services without a TTL check, and those with one. Raise `FaultsError` listing all errors."""
+    """Parse the `services` setting into `(ordinary services, services with TTL checks)`.
+
+    Raise `FaultsError` listing all errors.
+    """
     services = []
     faults: list[Fault] = []
     for number, entry in enumerate(entries):
@@ -46,7 +51,7 @@ def parse_services(entries: Iterable[object]) -> tuple[tuple[ServiceSpec, ...], 
 
 
 def parse_entry(value: object) -> ServiceSpec | Registration:
-    """Parse one `services` entry in object form. Raise `UserError`."""
+    """Parse one object from the `services` setting. Raise `UserError` if it is invalid."""
     if not has_heartbeat(value):
         return parse_service(value)
     try:
@@ -64,7 +69,7 @@ def parse_entry(value: object) -> ServiceSpec | Registration:
 
 
 def has_heartbeat(entry: object) -> bool:
-    """Return whether a service of the configuration has a check with `ttl`."""
+    """Return whether an entry in the `services` setting has a TTL check."""
     if not isinstance(entry, Mapping):
         return False
     listed = entry.get("checks")

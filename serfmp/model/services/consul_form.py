@@ -1,11 +1,10 @@
-"""Converts Consul's form of a service and of a check into ours, for its HTTP API and for its service files.
+"""Converts service and check definitions from Consul's format to serfmp's.
 
-The result is an object for `serfmp.model.services.registrations` or `serfmp.model.services.specs`, which check the
-values of keys that both forms share. Consul's API writes `TLSSkipVerify` and its files `tls_skip_verify`, so keys are
-compared without case and underscores. Clients send every field of their structs, so an empty value counts as a missing
-key.
+The `registrations` and `specs` modules validate the result. Keys are matched ignoring case and underscores, because
+Consul accepts both `TLSSkipVerify` and `tls_skip_verify`. Empty values count as missing, because clients send every
+field of their structs.
 
-Each key is converted, rejected with a reason, or ignored if it cannot change what a client sees.
+An unsupported key is rejected, unless ignoring it makes no difference to clients.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ Fields: TypeAlias = dict[str, Any]
 _NO_MESH: Final = "serfmp does not support a service mesh (Connect)"
 _NO_NODE_CHECKS: Final = "serfmp does not support node-level checks; attach the check to a service, or use serfmp drain"
 
-SHORTEST_INTERVAL: Final = 1.0
+SHORTEST_INTERVAL: Final = 1.0  # Consul's minimum check interval, in seconds
 SHORTEST_REMOVAL: Final = 60.0
-"""Consul's minimum check interval, and minimum time before a critical instance is removed, in seconds.
+"""Minimum seconds before a critical instance is deregistered, as in Consul.
 
-A new check is critical, so a quicker removal could hit a starting instance.
+New checks start as critical, so a shorter time could remove an instance during startup.
 """
 
 _SHARED_KEYS: Final = ("name", "id", "port", "address", "tags", "meta")
@@ -47,7 +46,7 @@ _DROPPED_KEYS: Final = (
     *("shell", "grpc_use_tls", "h2ping_use_tls"),  # options of kinds that are refused
 )
 _DEFAULT_ONLY: Final = {"kind": "typical", "namespace": "default", "partition": "default"}
-"""Keys that are dropped if they have this value, and refused otherwise."""
+"""Maps unsupported Consul keys to their defaults, the only values that serfmp accepts."""
 
 _REFUSED_KEYS: Final = {
     "kind": _NO_MESH,
@@ -70,7 +69,7 @@ _REFUSED_KEYS: Final = {
 
 _HTTP_TIMEOUT: Final = 10.0
 _SCRIPT_TIMEOUT: Final = 30.0
-"""Consul's default check timeouts, in seconds."""
+"""Consul's default timeouts for network checks (`_HTTP_TIMEOUT`) and script checks, in seconds."""
 
 
 def plain_key(key: str) -> str:
@@ -79,12 +78,12 @@ def plain_key(key: str) -> str:
 
 
 def is_consul_key(key: str) -> bool:
-    """Return whether a service or a check of Consul can have this key."""
+    """Return whether `key` belongs to Consul's service or check definitions."""
     return plain_key(key) in map(plain_key, (*_SERVICE_KEYS, *_CHECK_KEYS, *_DROPPED_KEYS, *_REFUSED_KEYS))
 
 
 def convert_service(value: object) -> Fields:
-    """Convert a Consul service to our form, with all its checks in `checks`. Raise `UserError`."""
+    """Convert a Consul service definition to serfmp's format. Raise `UserError` if it is invalid."""
     given = read_keys(value, _SERVICE_KEYS)
     service: Fields = {key: given[key] for key in _SHARED_KEYS if key in given}
     if isinstance(service.get("meta"), Mapping):
@@ -107,7 +106,10 @@ def convert_service(value: object) -> Fields:
 
 
 def convert_check(value: object) -> Fields:
-    """Convert a Consul check to our form, omitting `service_id`. An empty check stays empty. Raise `UserError`."""
+    """Convert a Consul check definition to serfmp's format, omitting `service_id`.
+
+    Raise `UserError` if it is invalid.
+    """
     given = read_keys(value, _CHECK_KEYS)
     check: Fields = {key: given[key] for key in ("id", "name", "notes", "tcp") if key in given}
     if "check_id" in given:
@@ -138,7 +140,10 @@ def find_service_id(check: object) -> object:
 
 
 def read_keys(value: object, known: Collection[str]) -> Fields:
-    """Return an object's non-empty fields, with the keys respelled as in `known`. Raise `UserError`."""
+    """Return an object's non-empty fields, spelled as in `known`.
+
+    Raise `UserError` for unsupported or duplicate keys.
+    """
     if not isinstance(value, Mapping):
         raise UserError(f"expected an object, not {describe(value)}")
     spellings = {plain_key(key): key for key in (*known, *_DROPPED_KEYS, *_REFUSED_KEYS)}
@@ -245,7 +250,10 @@ def _convert_timing(given: Fields, default_timeout: float) -> Fields:
 
 
 def _seconds(given: Fields, key: str) -> float:
-    """Return a duration, or 0 if it is missing. A number counts nanoseconds, as Go's clients write it."""
+    """Return the duration `given[key]` in seconds, or 0 if absent.
+
+    Integers of at least 1,000,000 are nanoseconds, as sent by Go clients. Other nonzero numbers raise `UserError`.
+    """
     value = given.get(key, 0)
     if isinstance(value, int) and not isinstance(value, bool) and value >= 1_000_000:
         value = f"{value}ns"

@@ -1,4 +1,4 @@
-"""Parses the keys that describe an instance, in the configuration and in a registration."""
+"""Parses the basic fields of a service definition, such as `name`, `port` and `tags`."""
 
 from collections.abc import Mapping
 from typing import Annotated
@@ -44,7 +44,7 @@ def _tagged_addresses(value: object) -> tuple[tuple[str, tuple[str, int]], ...]:
 
 
 class DefinitionKeys(msgspec.Struct):
-    """The keys of a `ServiceDefinition`."""
+    """The configuration keys that define a service instance."""
 
     name: Annotated[str, Option(_name)]
     port: Annotated[int, Option(_port)] = 0
@@ -58,7 +58,7 @@ class DefinitionKeys(msgspec.Struct):
 
 
 def build_definition(found: Mapping[str, object]) -> ServiceDefinition:
-    """Build a `ServiceDefinition` from the keys that `read_object` parsed. Raise `UserError`."""
+    """Build a `ServiceDefinition` from parsed configuration keys. Raise `UserError` if they are invalid."""
     keys = build(DefinitionKeys, found)
     definition = ServiceDefinition(
         id=keys.id or keys.name,

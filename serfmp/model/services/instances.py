@@ -1,13 +1,13 @@
 """Reads service instances from a member's tags and service record.
 
-A member offers the service `web` on port 8080 with the tag `svc.web=8080`. Only a plain port number means that the
-instance is usable. serfmp writes `8080:down` otherwise, or `8080:out` for a drained service. Unknown suffixes count as
-`:down`. The tag `drain` says why instances are down; it does not make a plain port unusable, so that
-`serf members -tag` finds the same set.
+The tag `svc.web=8080` advertises a usable instance of the service `web` on port 8080. Any suffix marks the instance as
+unusable: serfmp writes `8080:down`, or `8080:out` for an individually drained service. The separate `drain` tag only
+explains why such an instance is down. This way, `serf members -tag` and serfmp agree on which instances are usable.
 
 Any member can set any tag. A tag with an invalid name or port is ignored, and `invalid_tags` says why.
 
-Instances with more than a name and a port are in the member's record (`serfmp.model.services.records`).
+A tag holds only a name and a port. Instances that need other fields, such as an address or metadata, are described in
+the member's service record (`serfmp.model.services.records`).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from serfmp.wire.address import to_text
 TAG_PREFIX: Final = "svc."
 DOWN_SUFFIX: Final = ":down"
 DRAINED_SUFFIX: Final = ":out"
-"""Marks an individually drained instance. It must not be longer than `DOWN_SUFFIX`, for which room is reserved."""
+"""Tag suffix of an individually drained instance. Must fit into the tag space reserved for `DOWN_SUFFIX`."""
 DRAIN_TAG: Final = "drain"
 STALE_STATUS: Final = "kept"
 """The member status that RPC reports for a lost member whose last known instances are still served."""
@@ -52,9 +52,9 @@ class ServiceState(StrEnum):
     FAILING = "failing"
     DRAINING = "draining"
     UNREACHABLE = "unreachable"
-    """The member has failed, so its last tag says nothing about the service."""
+    """The member that hosts the instance has failed, so the health of the instance is unknown."""
     WARNING = "warning"
-    """A check of the instance has a warning, and none is critical."""
+    """At least one of the instance's health checks reports a warning, and none is critical."""
 
     @property
     def is_usable(self) -> bool:
@@ -63,7 +63,7 @@ class ServiceState(StrEnum):
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False):
-    """An instance of a service. A member can have several of one service, with different IDs."""
+    """One instance of a service. IDs distinguish instances on the same member."""
 
     service: str
     """The service name, in lower case."""
@@ -75,11 +75,11 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
     id: str = ""
     """The instance ID, unique on its node. It defaults to the service name."""
     name: str = ""
-    """The name of the service as it was written. By default `service`."""
+    """The service name with its original capitalization. Defaults to the `service` field."""
     tags: tuple[str, ...] = ()
     meta: dict[str, str] = {}
     weights: tuple[int, int] = (1, 1)
-    """The instance's weights in the passing and warning states."""
+    """Load balancing weights for the passing and warning states."""
     checks: tuple[InstanceCheck, ...] = ()
     """The instance's checks; empty if it is advertised only in a node tag."""
     has_own_address: bool = False
@@ -102,7 +102,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False):
 
 
 def instance_map(instance: Instance) -> dict[str, Any]:
-    """Return an instance in the form used by all JSON output."""
+    """Return an instance's main fields as a map for JSON output."""
     passing_weight, warning_weight = instance.weights
     return {
         "service": instance.service,
@@ -158,7 +158,7 @@ def read_instances(
 
 
 class _Owner(NamedTuple):
-    """The member's fields that its instances inherit."""
+    """The cluster member that hosts a service instance."""
 
     node: str
     address: str
@@ -169,7 +169,10 @@ class _Owner(NamedTuple):
 # A change of one instance brings the whole record again, and several readers compare it with the last one.
 @lru_cache(maxsize=2)
 def _read_whole_record(owner: _Owner, record: bytes) -> tuple[list[Instance], set[str]]:
-    """Return a record's sorted instances, and the `svc.` tag names that they supersede. Do not mutate the result."""
+    """Decode a member's service instances. The result is cached, so do not mutate it.
+
+    Also return the service names whose `svc.NAME` node tags are now redundant.
+    """
     instances, described = [], set[str]()
     entries, read = split_entries(record).items(), _last_entries(owner)
     for gone in set(read).difference(entries):
@@ -193,7 +196,7 @@ def _read_entry(owner: _Owner, id: str, entry: bytes) -> tuple[Instance | None, 
 
 @lru_cache(maxsize=2)
 def _last_entries(_owner: _Owner) -> dict[tuple[str, bytes], tuple[Instance | None, bool]]:
-    """Return the mutable cache of the entries parsed from a member's last record, by ID and encoded entry."""
+    """Return a member's mutable cache of decoded service instances, keyed by `(ID, encoded bytes)`."""
     return {}
 
 
@@ -246,7 +249,7 @@ def _read_tags(node: str, address: str, status: str, tags: Mapping[str, str]) ->
 
 
 def instances_of(member: Member) -> list[Instance]:
-    """Return the instances of a row of the member table."""
+    """Return the service instances that a member advertises."""
     return read_instances(member.name, to_text(member.address), member.status.label, member.tags, member.record)
 
 
@@ -279,7 +282,7 @@ def invalid_tags(tags: Mapping[str, str]) -> dict[str, str]:
 
 
 def ordinary_tags(tags: Mapping[str, str]) -> dict[str, str]:
-    """Return the tags that describe the node itself: all but those of services and `drain`."""
+    """Return `tags` without the `svc.*`, `svc-record` and `drain` tags."""
     return {
         key: value
         for key, value in tags.items()
@@ -288,7 +291,7 @@ def ordinary_tags(tags: Mapping[str, str]) -> dict[str, str]:
 
 
 def _split_port(value: str) -> tuple[int, str]:
-    """Return the port at the beginning of a tag's value, or 0 if there is no valid one, and the rest."""
+    """Split a tag value such as `8080:down` into `(8080, ":down")`. An invalid port becomes 0."""
     suffix = value.lstrip(_DIGITS)
     digits = value[: len(value) - len(suffix)]
     port = int(digits) if 0 < len(digits) <= 5 else 0

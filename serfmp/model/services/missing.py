@@ -1,7 +1,9 @@
-"""*Missing* services: those deployed to a node or listed in its `expected_services` that have no instance there.
+"""Encodes the list of services that should be running on a node, but have no instance there.
 
-A self-registered instance disappears when its application exits. The node lists such services in one entry of its
-record. That entry is not a valid instance, so DNS, the catalog and agents of all releases ignore it.
+A service should be running if a rollout deployed it or the `expected_services` setting lists it. Its instance can still
+vanish, as when a self-registered application exits. The node appends the missing names to the instance list that it
+advertises. That extra entry is deliberately invalid as an instance, so DNS, the catalog and agents of every release
+never list it as one.
 """
 
 from __future__ import annotations
@@ -15,18 +17,21 @@ from serfmp.model.owned_tags import MissingService
 from serfmp.model.services.records import split_entries
 
 MISSING_KEY: Final = "\0missing"
-"""The record key under which missing services are listed. No instance ID contains NUL."""
+"""The fake instance ID under which a node advertises its missing services. Real IDs never contain NUL."""
 
 _ENTRY: Final = msgspec.msgpack.Decoder(tuple[MissingService, ...])
 
 
 def encode_missing(services: Sequence[MissingService]) -> bytes:
-    """Encode the missing services as a service record entry."""
+    """Encode the list of services that are expected but not running."""
     return msgspec.msgpack.encode(services)
 
 
 def read_missing(record: bytes) -> tuple[MissingService, ...]:
-    """Return the missing services of a compressed record; none if their entry is invalid."""
+    """Decode a service record's list of services that are expected but not running.
+
+    A malformed list counts as empty.
+    """
     entry = split_entries(record).get(MISSING_KEY)
     try:
         return _ENTRY.decode(entry) if entry else ()

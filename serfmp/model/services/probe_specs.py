@@ -132,7 +132,7 @@ def _headers(value: object) -> tuple[tuple[str, str], ...]:
 
 
 class ProbeKeys(msgspec.Struct):
-    """The keys that say where a check connects."""
+    """The configuration keys that set a health check's target."""
 
     http: Annotated[SocketProbe | None, Option(_http)] = None
     tcp: Annotated[SocketProbe | None, Option(_tcp)] = None
@@ -149,7 +149,7 @@ class HttpKeys(msgspec.Struct):
 
 
 def build_probe(found: Mapping[str, object]) -> SocketProbe | None:
-    """Return the action of a check with `http` or `tcp`, from the result of `read_object`."""
+    """Build an HTTP or TCP probe from a check's parsed configuration. Return None for other checks."""
     probes, keys = build(ProbeKeys, found), build(HttpKeys, found)
     if probes.http is None:
         return probes.tcp
@@ -158,7 +158,7 @@ def build_probe(found: Mapping[str, object]) -> SocketProbe | None:
 
 
 def find_http_faults(found: Mapping[str, object], given: Collection[str]) -> Iterator[Fault]:
-    """Yield a fault for each key of HTTP checks that would have no effect."""
+    """Yield an error for each HTTP option that does not apply to this check."""
     http = build(ProbeKeys, found).http
     for key in HttpKeys.__struct_fields__:
         if key in given and "http" not in given:

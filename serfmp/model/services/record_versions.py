@@ -27,7 +27,7 @@ def make_version(entries: Mapping[str, bytes]) -> RecordVersion:
 
 
 def hash_record(record: bytes) -> str:
-    """Return the hash of a compressed record that `make_version` has made."""
+    """Decompress a node's encoded service instance list, and return its hash."""
     return _hash(zlib.decompress(record))
 
 

@@ -1,11 +1,13 @@
-"""A node's *record*: those of its instances that a `svc.` tag cannot describe, with the states of their checks.
+"""Encodes a node's *service record*, which describes its instances and checks in more detail than `svc.` tags can.
 
-Only that node writes it, and every agent keeps a copy (docs/internals/protocol/records.md). A record is a MessagePack
-map from each ID to its *entry*, an encoded `RecordedInstance`. Entries stay encoded while records are compared and
-passed on, so fields that a later release adds keep the hash intact. Between processes and in memory a record is
-compressed.
+Each node writes its own record, and every agent keeps a copy (docs/internals/protocol/records.md). A record is a
+MessagePack map from instance IDs to *entries*, which are encoded `RecordedInstance`s. It is compressed in memory and
+between processes.
 
-Any member can send any record. So reading is bounded, and leaves out entries that are invalid.
+Agents verify a record by its hash, so they forward entries without decoding them. Re-encoding would drop any fields
+added by a newer release, and change the hash.
+
+Records are untrusted input, so the decoder limits their size and skips invalid entries.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ READ_BYTES: Final[Annotated[int, Bound("the former copy stays; logged", process=
 """Maximum bytes accepted in another member's service record."""
 
 _READ_SIZE: Final = READ_BYTES + RECORD_LIMIT
-"""Maximum decompressed bytes of a service record. It leaves room for the removed IDs in a delta."""
+"""Maximum decompressed bytes of a node's service data. Allows for deltas, which also list removed instances."""
 
 Entries = dict[str, bytes]
 """Encoded instances by ID."""
@@ -72,12 +74,12 @@ def encode_entry(instance: RecordedInstance) -> bytes:
 
 
 def join_entries(entries: Mapping[str, bytes]) -> bytes:
-    """Encode instance entries deterministically as an uncompressed service record."""
+    """Pack encoded service instances, keyed by ID, into a deterministic MessagePack map."""
     return msgspec.msgpack.encode(entries, order="deterministic")
 
 
 def split_entries(record: bytes) -> Entries:
-    """Decompress a service record, and return its encoded instances by ID. Raise `WireError`."""
+    """Unpack a service record into encoded instances by ID. Raise `WireError` if it is malformed or oversized."""
     if not record:
         return {}
     reader = zlib.decompressobj()
@@ -114,13 +116,13 @@ def may_name(record: bytes, service: str) -> bool:
 
 
 def make_record(instances: list[RecordedInstance]) -> bytes:
-    """Return the compressed service record of these instances; empty for none."""
+    """Encode and compress a node's service instances. An empty list gives b""."""
     entries = {instance.definition.id: encode_entry(instance) for instance in instances}
     return zlib.compress(join_entries(entries)) if entries else b""
 
 
 def describe_registered(registration: Registration) -> RecordedInstance:
-    """Return a registration's service record entry. Maintenance mode appears as a check, as Consul clients expect."""
+    """Describe a registered service instance for other members. Maintenance mode becomes a check, as in Consul."""
     checks = [
         InstanceCheck(check.id, check.name, check.verdict or Verdict.CRITICAL, check.kind, check.notes)
         for check in registration.checks

@@ -1,7 +1,7 @@
-"""Parses a registration, which has the form of a service in the configuration, and finds the checks to run for it.
+"""Parses service registrations, which use the same format as the `services` setting.
 
-A registered check has `http`, `tcp` or `ttl`. It never runs a command or reads a file, and no setting allows that:
-otherwise whoever reaches the agent's port could take over its host.
+A registered check has `http`, `tcp` or `ttl`. It can never run commands or read files, since that would let any client
+take over the agent's host.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -43,7 +43,7 @@ def _verdict(value: object) -> Verdict:
 
 
 class _CheckKeys(msgspec.Struct):
-    """The keys that only a registered check has."""
+    """The extra options of checks that applications register at runtime."""
 
     id: Annotated[str, Option(read_text)] = ""
     name: Annotated[str, Option(read_text)] = ""
@@ -54,7 +54,7 @@ class _CheckKeys(msgspec.Struct):
 
 
 def parse_registration(value: object, is_own_host: IsOwnHost | None = None) -> Registration:
-    """Parse a registration object. Raise `UserError`."""
+    """Parse a service registration. Raise `UserError` if it is invalid."""
     found = read_object(value, readers(DefinitionKeys) | {"check": _in_list, "checks": _as_list}, ("name",))
     definition = build_definition(found)
     entries = [entry for key in ("check", "checks") for entry in msgspec.convert(found.get(key, []), list)]
@@ -117,7 +117,7 @@ def _read_probe(encoded: bytes) -> CheckSpec:
 def parse_check(
     value: object, definition: ServiceDefinition, default_id: str, is_own_host: IsOwnHost | None
 ) -> RegisteredCheck:
-    """Return a check of a registered instance. Raise `UserError`."""
+    """Parse one health check of a registration. Raise `UserError` if it is invalid."""
     if isinstance(value, Mapping) and any(value.get(key) for key in _REFUSED_KEYS):
         raise UserError("a registered check cannot run commands or read files; use http, tcp or ttl")
     as_given = dict.fromkeys(_PROBE_KEYS, _in_list)  # `read_check` reads these

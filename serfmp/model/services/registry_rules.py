@@ -1,4 +1,4 @@
-"""Validates registrations. The detector applies these rules to both RPC and HTTP requests."""
+"""Validates service registrations from both RPC and HTTP clients."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def validate_registration(registration: Registration, own_address: str) -> None:
 
 
 def is_any_of(host: str, *addresses: str) -> bool:
-    """Return whether a host is one of these addresses, or can only mean the local host."""
+    """Return whether `host` is in `addresses` or always means this host, as `localhost` and `0.0.0.0` do."""
     if host.lower() in {"", "localhost", *(address.lower() for address in addresses)}:
         return True
     try:

@@ -22,14 +22,14 @@ from serfmp.text.faults import Fault, FaultsError, at
 from serfmp.text.objects import Option, build, describe, read_object, read_seconds, read_whole, readers, whole
 
 SHORTEST_PERIOD: Final = 0.1
-"""Minimum seconds of `every` and `timeout`."""
+"""Minimum check interval and timeout, in seconds."""
 
 CHECK_GRACE: Final = 0.5
 """Seconds between SIGTERM and SIGKILL for a check's command."""
 
 _ACTIONS: Final = ("http", "tcp", "run", "python")
 _COMMAND_KEYS: Final = ("env", "cwd")
-"""Options of handlers that a check with `run` or `python` also has."""
+"""Handler options that also apply to `run` and `python` checks."""
 
 
 def _period(value: object) -> float:
@@ -49,14 +49,14 @@ class CheckTiming(msgspec.Struct, frozen=True):
     fall: Annotated[int, Option(whole(1, 100))] = 3
     """Number of failures in a row after which a passing service fails."""
     hold: Annotated[float, Option(read_seconds)] = 120.0
-    """Maximum time for which a flapping service is damped; 0: no damping."""
+    """Maximum seconds to keep a flapping service marked as down. 0 disables the delay."""
     falls_quickly: bool = True
-    """Whether a refused connection triggers quick rechecks.
+    """Whether to rerun the check almost immediately after a refused connection.
 
-    Setting `fall` turns this off: users then expect a full interval between failures.
+    Configuring a failure threshold (`fall`) disables this, because users then expect evenly spaced runs.
     """
     rises_quickly: bool = True
-    """Whether a failing check's first success triggers quick rechecks. An explicit `rise` disables them."""
+    """Whether to confirm a recovery with quick reruns. Configuring a success threshold (`rise`) disables this."""
 
 
 class CheckSpec(msgspec.Struct, frozen=True):
@@ -77,7 +77,7 @@ class CheckSpec(msgspec.Struct, frozen=True):
 
 
 class ServiceSpec(msgspec.Struct, frozen=True):
-    """A service of the local node. Without a check it passes."""
+    """A service in the agent's configuration. A service with no health checks always counts as healthy."""
 
     name: str
     """The service name, in lower case."""
@@ -85,7 +85,7 @@ class ServiceSpec(msgspec.Struct, frozen=True):
     checks: tuple[CheckSpec, ...] = ()
     """The service passes while all these checks do."""
     definition: ServiceDefinition | None = None
-    """The full service definition; None if the service has only a name and a port."""
+    """The full service definition; None if a `svc.NAME=PORT` tag describes the service completely."""
 
     @property
     def id(self) -> str:
@@ -94,12 +94,12 @@ class ServiceSpec(msgspec.Struct, frozen=True):
 
 
 def _port(value: object) -> int:
-    """Parse a port; `false` means none, and gives 0. A missing port or a literal 0 is rejected as a likely mistake."""
+    """Parse a port number, returning 0 for `port = false`. A literal 0 is rejected as a likely mistake."""
     return 0 if value is False else read_whole(value, 1, 65535)
 
 
 def parse_service(value: object) -> ServiceSpec:
-    """Parse a service object. Raise `UserError` with all mistakes."""
+    """Parse a configured service. Raise `UserError` listing all errors."""
     keys = readers(DefinitionKeys, _Checks) | {"port": _port}
     found = read_object(value, keys, ("name", "port"), _find_service_faults)
     definition, given = build_definition(found), build(_Checks, found)
@@ -116,7 +116,10 @@ def parse_service(value: object) -> ServiceSpec:
 
 
 def aim_check(check: CheckSpec, name: str, definition: ServiceDefinition) -> CheckSpec:
-    """Bind a check to an instance, with `name` for the log. A probe without a host connects to the instance."""
+    """Return a copy of `check` for the instance `definition`, to be logged as `name`.
+
+    A TCP or HTTP check that specifies no host connects to the instance's address.
+    """
     action = check.handler.action
     if isinstance(action, SocketProbe):
         if not (action.port or definition.port):
@@ -136,7 +139,7 @@ class _Actions(msgspec.Struct):
 
 
 def read_check(value: object) -> CheckSpec:
-    """Parse a check object from the configuration. Raise `UserError` with all mistakes."""
+    """Parse a configured health check. Raise `UserError` listing all errors."""
     if isinstance(value, list):
         raise UserError("expected an object, not a list; for several checks, use 'checks'")
     keys = readers(ProbeKeys, _Actions, CheckTiming, HttpKeys)

@@ -18,7 +18,7 @@ NO_CAUSE = "its node reports no failing check or drain; the state just changed, 
 
 
 def nodes_to_ask(instances: Iterable[Instance]) -> list[str]:
-    """Return the nodes to ask why their instances do not pass.
+    """Return the nodes that can explain why an instance is failing, draining or in the warning state.
 
     Failing nodes come first, as the list may be truncated.
     """
@@ -28,7 +28,7 @@ def nodes_to_ask(instances: Iterable[Instance]) -> list[str]:
 
 
 def describe_check(check: CheckStatus) -> str:
-    """Describe a check's last result and, if that succeeded, why its service is still down."""
+    """Describe a health check's state, such as "ok, but needs more consecutive passes"."""
     if check.error:
         return check.error + (f" ({check.failures} times in a row)" if check.failures > 1 else "")
     if check.is_passing:
@@ -70,12 +70,15 @@ def name_instance(service: str, id: str) -> str:
 
 
 def describe_outdated(nodes: Sequence[str]) -> str:
-    """Return the message that the agent lacks the current service records of these members."""
+    """Return a message saying that the agent's service data for `nodes` is out of date."""
     return f"the agent does not have the current instances of {first_few(nodes, 5)}"
 
 
 def describe_checks(checks: Sequence[CheckStatus]) -> str:
-    """Return the results of a service's checks in a line: `ok`, or name and result of each check that is not ok."""
+    """Return the results of a service's checks in a line: the only check's result, or those that are not ok.
+
+    Return `ok` if all checks are ok, and "" if there are none.
+    """
     if len(checks) == 1:
         return describe_check(checks[0])
     has_several_instances = len({check.id for check in checks}) > 1
