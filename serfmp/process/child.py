@@ -3,9 +3,9 @@
 A child learns all that it needs from the first frame on its control socket, `frames.Start`, whether it was started by
 fork or by exec. `run` prepares the process and calls `main(child)` of the role's module.
 
-The child exits when the supervisor does, which closes the control socket. A stuck child is killed then, by the
-kernel or by the supervisor's guard. An exception that a role does not handle is logged and ends the process; the
-supervisor starts it again.
+The child exits when the supervisor does, which closes the control socket. A child too stuck to notice is killed by the
+kernel or `serfmp.system.guard`. An exception that a role does not handle is logged and ends the process; the supervisor
+starts it again.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ GC_THRESHOLDS: Final = (20_000, 50, 100)
 """Thresholds of Python's garbage collector. A full collection with ten thousand members takes 140 ms."""
 
 CPU_TIME_AGE: Final = 0.2
-"""Seconds between updates of the CPU time on the heartbeat page. Reading it costs a tenth of a loop wake-up."""
+"""Seconds between CPU time updates in shared memory. Updating on every loop wake-up would add 10% overhead."""
 
 EXIT_CRASHED: Final = 1
 """Exit code after an unhandled exception."""
@@ -88,7 +88,7 @@ class Child:
 
     def __init__(self, start: frames.Start, control: socket.socket) -> None:
         self.start = start
-        """The frame with which the supervisor has started this process."""
+        """The startup message from the supervisor."""
         self.name = start.name
         self.generation = start.generation
         self.descriptors = start.descriptors

@@ -22,16 +22,16 @@ BACKLOG_LIMIT: Final[Annotated[int, Bound("the connection is closed, and the pro
 """Maximum bytes queued in each direction between the supervisor and a child process."""
 
 OFFER_LIMIT: Final[Annotated[int, Bound("metrics and events for monitors wait for the next report")]] = 64 * 1024
-"""Backlog in bytes between the supervisor and a child process above which monitoring reports are postponed."""
+"""Maximum bytes queued on a supervisor connection before monitoring reports are postponed."""
 
 READ_SIZE: Final = 256 * 1024
 """Maximum number of bytes read per loop iteration."""
 
 
 class ControlSocket:
-    """One end of the connection. No method blocks.
+    """One end of the non-blocking connection between the supervisor and a child process.
 
-    `on_frame(frame)` gets the frames of the other side, and `on_end()` is called when the connection is lost.
+    `on_frame(frame)` is called for each message received, and `on_end()` is called when the connection is lost.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class ControlSocket:
         self._loop.change(self.sock, READ | WRITE if self._outgoing else READ)
 
     def close(self) -> None:
-        """Close the socket without a call of `on_end`."""
+        """Close the socket without calling the `on_end` callback."""
         if not self._closed:
             self._closed = True
             self._loop.remove(self.sock)

@@ -1,12 +1,11 @@
-"""Connection of a consumer, such as rpc, to the detector: events, member table and requests.
+"""Connects a consumer process, such as a worker, to the detector for events, member updates and requests.
 
-A detector restart neither loses nor repeats anything. A restarted consumer gets its unacknowledged events again, unless
-it skips them with `after`. Events have sequence numbers for the life of the agent, and the detector keeps each until
-the consumer has acknowledged it. A request is sent again to a new detector under its old number, which shows the
-detector whether it has already been carried out.
+The detector keeps each event until the consumer acknowledges it.
 
-Each generation of the detector gets a new socket. So nothing is sent into the connection to a dead process, and unread
-frames of that process are dropped with its socket. Both sides drop frames from or for other generations.
+If the consumer restarts, it receives unacknowledged events again, unless it skips them with `after`.
+
+If the detector restarts, nothing is lost or repeated: events keep their sequence numbers, and requests are resent with
+their original IDs. The channel opens a new socket, and both sides drop messages from or for a dead process.
 """
 
 from __future__ import annotations
@@ -45,8 +44,8 @@ PENDING_LIMIT: Final[Annotated[int, Bound("new requests fail with an error", mem
 class DetectorChannel:
     """Delivers events once and in order, and sends requests.
 
-    `on_event` gets the matching events, `tables` their rows, and `on_frame` all other frames except responses, in the
-    order sent. The other arguments are described at `frames.Subscribe`.
+    Matching events go to `on_event`, and row updates go to `tables`. All other frames except responses go to
+    `on_frame`. Order is preserved. The other arguments are described at `frames.Subscribe`.
     """
 
     def __init__(
@@ -81,11 +80,11 @@ class DetectorChannel:
         self._acknowledging = False
         """Whether an acknowledgement is scheduled."""
         self.live = False
-        """Whether the current detector has responded."""
+        """Whether the current detector process has answered this channel's `Subscribe` message."""
         self._last_request = 0
         self._requests: dict[int, tuple[frames.QuestionFrame | frames.FilterEvents, Callback[Body]]] = {}
         self._subscribed: list[Callback[Body]] = []
-        """Callbacks of `filter_events` calls that were merged into the current `Subscribe` and await its response."""
+        """The `filter_events` callbacks to call once the detector confirms the new subscription."""
         self._generation = 0
         """The detector's generation (start count); 0 until it has started."""
         self._socket: ZmqSocket | None = None
@@ -184,7 +183,7 @@ class DetectorChannel:
         )
 
     def _send(self, frame: frames.Frame) -> None:
-        """Send a frame at the end of the iteration, together with the others of the iteration."""
+        """Queue a frame for the batch sent at the end of this event loop iteration."""
         if not self._outgoing:
             self._loop.call_before_wait(self._flush)
         self._outgoing.append(frame_codec.encode(frame))

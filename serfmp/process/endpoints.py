@@ -15,7 +15,7 @@ from serfmp.process.resources import EXIT_SHORTAGE
 from serfmp.system.children import exit_on_abort
 
 MESSAGE_LIMIT: Final = 48 * 1024 * 1024
-"""Maximum size of a message in bytes: more than the longest push/pull with its frame."""
+"""Maximum message size in bytes, enough for the largest full state sync (push/pull) plus headers."""
 
 RECONNECT_MS: Final = 5
 """Milliseconds until the first attempt to reconnect."""
@@ -33,8 +33,8 @@ CHANNEL_HWM: Final = 8192
 def make_context() -> zmq.Context[zmq.Socket[bytes]]:
     """Return a ZeroMQ context with its two threads started. Exit with `EXIT_SHORTAGE` if they cannot be created.
 
-    Without its threads, ZeroMQ prints a line and calls `abort()`, which the supervisor would count as a fault of this
-    process. A check in advance cannot prevent that, because other processes take threads, too.
+    ZeroMQ calls `abort()` if it cannot create a thread, and the supervisor would mistake that for a bug. Checking the
+    thread limit first would be racy, because other processes count toward the same limit.
     """
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(io_threads=1)
     stderr = os.dup(2)

@@ -26,7 +26,7 @@ _HEADER: Final = struct.Struct(">IIQ")
 
 
 class Envelope(Struct, frozen=True):
-    """The header of a bus message. The receiver drops messages addressed to an earlier generation of itself."""
+    """The header of a bus message. It lets a restarted process drop messages meant for its predecessor."""
 
     sender: int
     """The sending process's generation (start count)."""
@@ -93,7 +93,7 @@ def batch(bodies: Sequence[bytes]) -> Iterator[tuple[int, bytes]]:
 
 
 def unbatch(frame: Frame) -> list[Frame]:
-    """Return the frames of a `FrameBatch`, or a list of the frame itself."""
+    """Unpack a `FrameBatch` into a list. Return `[frame]` for any other frame."""
     return [decode(body) for body in frame.frames] if type(frame) is FrameBatch else [frame]
 
 

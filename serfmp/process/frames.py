@@ -3,8 +3,8 @@
 A frame is an immutable struct; to add one, declare a subclass of `Frame` here. Fields arrive with the types of their
 annotations, structs included (`serfmp.process.frame_codec`). Text may hold bytes that are not UTF-8, as node names do.
 
-Both ends are of the same release: the supervisor imports or saves all code before the first fork
-(`serfmp.agent.pinned_code`), and a child that is started by exec stops if its supervisor has another version.
+Sender and receiver always run the same serfmp version: the supervisor takes a snapshot of the code before the first
+fork (`serfmp.agent.pinned_code`), and a child that is started by exec stops if its supervisor has another version.
 """
 
 # No `from __future__ import annotations`: each process would compile the annotations to decode a frame.
@@ -42,10 +42,10 @@ class FrameBatch(Frame, frozen=True):
 
 
 class Start(Frame, frozen=True):
-    """The first frame that a child gets. It contains everything that the child needs."""
+    """The supervisor's first message to a child process, with everything needed to start."""
 
     version: str
-    """The supervisor's version. Releases up to 0.4.0 use a number, so they and later ones reject each other's frame."""
+    """The supervisor's version. This field was a number up to 0.4.0, so those releases cannot decode the frame."""
     name: str
     index: int
     """Number of the worker; 0 for other roles."""
@@ -67,13 +67,13 @@ class Start(Frame, frozen=True):
     public: str
     """Directory of the public monitor bus. Empty if there is none."""
     handlers: tuple[HandlerSpec, ...]
-    """The handlers of a worker."""
+    """The handlers that the new process must run; empty unless it is a worker."""
     consumers: tuple[str, ...]
-    """Processes for which the detector keeps events before they have subscribed."""
+    """Names of the processes for which the detector buffers events even before they subscribe."""
     agent_started_at: float = 0.0
     """When the supervisor started, on the monotonic clock."""
     open_files: int = 0
-    """The soft limit of open files with which the agent was started, for scripts; 0 if the agent has not raised it."""
+    """The agent's original soft limit on open files, which scripts get; 0 if the limit was never raised."""
 
 
 class Ready(Frame, frozen=True):
@@ -96,7 +96,7 @@ class Stop(Frame, frozen=True):
 
 
 class Reconfigure(Frame, frozen=True):
-    """Configuration fields have changed: after a reload or, if the detector sends this, a change of keys or tags."""
+    """Announces configuration changes after a reload. The detector also sends it when keys or tags change."""
 
     fields: dict[str, Body]
 
@@ -130,7 +130,10 @@ class LogLines(Frame, frozen=True):
 
 
 class FollowLog(Frame, frozen=True):
-    """Reports whether any client of the rpc process follows the log. If none does, lines may arrive seconds late."""
+    """Tells the supervisor whether any RPC client is following the log.
+
+    Without such a client, the supervisor may wait several seconds before forwarding lines to the RPC process.
+    """
 
     has_readers: bool
 
@@ -191,11 +194,15 @@ class LifecycleNotice(Frame, frozen=True):
 class Subscribe(Frame, frozen=True):
     """Subscribes a consumer, such as rpc or a worker, to the detector. Sent whenever either process starts.
 
-    With `members`, the stream begins with a snapshot of the member table, followed by its changes. Events begin after
-    the one with the number `after`; -1 means after the last that any generation of this consumer has acknowledged.
-    `events` contains patterns: `*`, a kind such as `member-join`, `user:NAME` or `query:NAME`. Other events count as
-    acknowledged. With the pattern `handlers`, a worker gets each `HandlersChanged`; later events follow when it has
-    sent a `FilterEvents`. With `may_delay`, the detector may hold events back to send larger batches.
+    With `members`, the stream begins with a snapshot of the member table, followed by its changes.
+
+    Delivery starts after the event whose sequence number is `after`. Pass -1 to start at the first unacknowledged
+    event, even after a consumer restart.
+
+    `events` lists the patterns to match, such as `*`, `member-join`, `user:NAME` or `query:NAME`. Events that match no
+    pattern are skipped and need no acknowledgement. With the pattern `handlers`, a worker gets each `HandlersChanged`,
+    and delivery pauses until the worker replies with `FilterEvents`. With `may_delay`, the detector may hold events
+    back to send larger batches.
     """
 
     members: bool
@@ -211,9 +218,10 @@ class Subscribe(Frame, frozen=True):
 
 
 class FilterEvents(Frame, frozen=True):
-    """Change which events the consumer wants, from the next event on. An `AnswerFrame` with this number confirms it.
+    """Asks the detector to apply a new event filter to all further events for this consumer.
 
-    `after` is the number of the last event that the consumer has received.
+    `number` is the request ID, which the confirming `AnswerFrame` repeats. `after` is the sequence number of the last
+    event that the consumer received.
     """
 
     number: int
@@ -236,7 +244,7 @@ class Acknowledge(Frame, frozen=True):
 
 
 class QuestionFrame(Frame, frozen=True):
-    """Ask a process for something. The supervisor forwards requests between its children."""
+    """A request to another process, sent directly or through the supervisor."""
 
     number: int
     """The request ID, unique until the sender restarts."""
@@ -245,11 +253,11 @@ class QuestionFrame(Frame, frozen=True):
     body: Body = None
     """The request's fields. They arrive as plain data, because only the answering process knows the class."""
     process: str = ""
-    """Name of the process that must respond. It may be empty if the frame is sent to it directly."""
+    """Name of the process that must respond. Optional when sending directly to that process."""
 
 
 class QuestionBegun(Frame, frozen=True):
-    """The sender has started on request `number`, so the request must not be resent if the sender restarts."""
+    """Reports that work on request `number` has begun, so resending it is no longer safe."""
 
     number: int
 
@@ -261,7 +269,7 @@ class QuestionDeferred(Frame, frozen=True):
 
 
 class AnswerFrame(Frame, frozen=True):
-    """The response to the `QuestionFrame` of this number: a value, or the text of an error."""
+    """A value or error message that answers the `QuestionFrame` with the same `number`."""
 
     number: int
     value: Body
@@ -269,9 +277,9 @@ class AnswerFrame(Frame, frozen=True):
 
 
 class QueryUpdate(Frame, frozen=True):
-    """Progress of the query that request `number` started.
+    """An update on a running Serf query. `number` is the ID of the original request.
 
-    `kind` is `ack`, `response` or `failure` for an answer of `node`, or `done` at the end of the query.
+    `kind` is `ack`, `response`, `failure` or finally `done`. `node` is the member that answered.
     """
 
     number: int
@@ -325,10 +333,10 @@ class DetectorState(Frame, frozen=True):
 # --- between the gossip process and the detector ----------------------------------------------------------------------
 
 Packet = tuple[str, int, float, bool, list[bytes]]
-"""A received packet: host, port, monotonic arrival time, whether that is exact, and the unwrapped messages."""
+"""A received packet: (host, port, monotonic arrival time, whether the time is exact, messages)."""
 
 Transmission = tuple[str, int, bool, int, tuple[bytes, ...]]
-"""A packet to send: host, port, whether to add a checksum, token for `SendFailed` or 0, and messages."""
+"""A packet to send: (host, port, add checksum, token, messages). A nonzero token requests `SendFailed` on error."""
 
 
 class GossipFrame(Frame, frozen=True):
@@ -399,14 +407,17 @@ class Transmit(GossipFrame, frozen=True):
     packets: list[Transmission]
     settled: list[bytes] = []
     revoked: list[bytes] = []
-    """Alive messages whose duplicates the gossip process must forward again, after `settled` let it drop them.
+    """Alive messages whose duplicates the gossip process was told to drop, but must now forward again.
 
     See `serfmp.detector.swim.settled`.
     """
 
 
 class AckPayload(GossipFrame, frozen=True):
-    """The payload for the gossip process's ping acks. `slot` locates the detector's heartbeat in shared memory."""
+    """Gives the gossip process the payload to include when it answers pings for the detector.
+
+    `slot` locates the detector's heartbeat in shared memory, which is checked before answering.
+    """
 
     payload: bytes
     slot: int

@@ -19,10 +19,10 @@ _SLOT: Final = struct.Struct("<dQd")
 _TIME: Final = struct.Struct("<d")
 SLOT_SIZE: Final = 64
 SLOTS: Final = 128
-"""Number of slots: for up to 64 workers, the other processes, and the agent itself."""
+"""Number of heartbeat records, enough for 64 workers, the other processes, and agent-wide values."""
 
 STALE_AFTER: Final = 2.0
-"""Seconds without an update after which an event loop may be stuck. An idle loop updates its slot once a second."""
+"""Seconds without a heartbeat after which an event loop may be stuck. Idle loops beat once a second."""
 
 RUNNING_ITERATIONS: Final = 3
 """Number of heartbeats that prove a loop is running: one at process start, and one in each of two iterations."""
@@ -42,7 +42,7 @@ class Stamp(NamedTuple):
 
 
 def create() -> int:
-    """Create the shared memory for heartbeats, with `phase` set to now. Return its descriptor, for child processes."""
+    """Create the shared memory for heartbeats, and return its descriptor."""
     descriptor = memory.create("heartbeat", SLOT_SIZE * SLOTS)
     with memory.attach(descriptor) as page:
         _TIME.pack_into(page, _PHASE, time.monotonic())

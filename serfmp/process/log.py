@@ -1,14 +1,13 @@
 """Log lines: levels, formats, and how they get from a process to the supervisor, which writes the log.
 
-Each process has a socket of its own to the supervisor, so that lines of a process that crashes are complete and survive
-it. Writing a line never blocks: if the socket is full, lines are dropped, and the next line says how many.
+Each process has a socket of its own to the supervisor, so lines already sent arrive intact even after a crash. Writing
+a line never blocks: if the socket is full, lines are dropped, and the next line says how many.
 
-Lines at DEBUG and above are sent even if the agent's level is higher, because monitors may want them. Lines below the
-agent's level get only half of the socket's buffer on Linux, and are dropped silently.
+DEBUG and higher lines are sent regardless of `log_level`, for `serfmp monitor`. Lines below `log_level` may fill only
+half of the socket's buffer on Linux, and are dropped silently.
 
-To reduce per-message overhead, lines below WARN are batched, in order. Lines that the agent logs wait until
-`BATCH_DELAY` after the last batch; lines that only monitors want wait for `MONITOR_BATCH_DELAY`. A steady stream gets
-one batch per `STREAM_DELAY`. Unsent lines are lost if the process is killed.
+To reduce per-message overhead, lines below WARN are batched, in order. The `*_DELAY` constants set how long they wait.
+Unsent lines are lost if the process is killed.
 """
 
 from __future__ import annotations
@@ -53,10 +52,10 @@ STREAM_DELAY: Final = 0.1
 """Minimum seconds between log batches once the burst allowance is used up. Each batch wakes the supervisor."""
 
 BURST_TIME: Final = 1.0
-"""Burst allowance in seconds: a quiet process saves up `BURST_TIME / STREAM_DELAY` batches to send faster."""
+"""Seconds of unused rate limit that a quiet process can save up for a burst of log batches."""
 
 MONITOR_BATCH_DELAY: Final = 0.1
-"""Maximum seconds for which lines below the agent's level wait: usually, they have no reader."""
+"""Maximum seconds to buffer lines below the configured log level, which usually have no reader."""
 
 BATCH_LINES: Final = 32
 """Maximum number of lines in a batch."""
@@ -81,7 +80,7 @@ Line = tuple[float, str, str, str]
 
 
 def record_text(text: str) -> str:
-    """Return the text with control characters escaped, and cut if escapes made it too long. See `log_text`."""
+    """Escape a log line's control characters, and truncate the result if it is too long."""
     shown = log_text(text)
     return shown if len(shown) <= LINE_LIMIT + _CUT_NOTE else f"{shown[:LINE_LIMIT]}… (truncated)"
 
@@ -131,9 +130,9 @@ class ChildLog:
         self._threshold = self._lowest = 0
         self.set_level(level)
         self.dropped = 0
-        """Number of lines at or above the agent's level that were dropped because the socket was full."""
+        """Number of lines at or above `log_level` that were dropped because the socket was full."""
         self.dropped_for_monitors = 0
-        """Number of dropped lines that were below the agent's level."""
+        """Number of dropped lines below the agent's log level, which only monitoring clients would have seen."""
         self._unreported = 0
         self._batch: list[Line] = []
         self._characters = 0
@@ -214,10 +213,11 @@ def decode_lines(message: bytes) -> Iterator[Line]:
 
 
 class LimitedLog:
-    """A rate-limited log for lines that untrusted peers can trigger. It writes only a few of each kind per period.
+    """A rate-limited log for messages that untrusted peers can trigger.
 
-    The next line of the kind says how many were omitted. `log(level, text)` writes a line, and `clock()` returns
-    seconds.
+    Callers give each message a category (`kind`), and each category is limited separately. The next message written in
+    a category reports how many were suppressed. The constructor takes a `log(level, text)` function and a `clock()`
+    that returns seconds.
     """
 
     def __init__(self, log: Callable[[str, str], None], clock: Callable[[], float]) -> None:

@@ -1,8 +1,8 @@
-"""Messages with log lines on a stream socket: from a child to the supervisor, and from there to rpc and the logger.
+"""Carries log lines over stream sockets, from child processes via the supervisor to the RPC and logger processes.
 
 Each message is prefixed with `_MARK` and its length. A reader that is killed may have read a part of a message. Its
-successor reads from the same socket, and skips to the next mark. The lines that it gets cannot contain one: the
-supervisor has escaped their control characters.
+successor reads from the same socket, and skips to the next mark. Log lines cannot contain `_MARK`: the supervisor has
+escaped their control characters.
 
 Nothing blocks.
 """

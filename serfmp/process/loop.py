@@ -40,14 +40,16 @@ TIMER_SWEEP_SIZE = 256
 are due."""
 
 EARLY_TIMERS = 0.005
-"""Timers due within this many seconds after the poll may still run in the same iteration.
+"""Seconds after polling for input during which newly expired timers still run in the same iteration.
 
 Later ones wait for the next iteration, because input that has arrived in the meantime may cancel them.
 """
 
 RECEIVE_TIME = 0.05
-"""Time budget in seconds for receiving from one socket per loop iteration. One frame may hold thousands of
-members, and a process whose event loop does not run for seconds is restarted."""
+"""Time budget in seconds for reading one socket per loop iteration, so that heavy input does not trigger the watchdog.
+
+Counting frames is not enough, because one frame may hold thousands of members.
+"""
 
 EPOLL_BATCH = 256
 """Maximum number of descriptors handled per iteration."""
@@ -208,10 +210,11 @@ class Loop:
         self._busy_time = 0.0
         self._next_full_check = 0.0
         self.phase = 0.0
-        """Periodic calls and idle wake-ups happen at multiples of their period after this time.
+        """Periodic calls and idle wake-ups happen at the times `phase + n * period`.
 
-        Processes with the same phase wake up together, while their code is in the CPU caches. Set it before the first
-        `call_every`."""
+        Processes that share a phase wake up together, which keeps CPU caches warm. Set `phase` before calling
+        `call_every`.
+        """
         self.on_poll: Callable[[float], None] | None = None
         """Called with the time after each poll, before any input is handled. Used for the heartbeat."""
         self.after_input: Callable[[float], None] | None = None
@@ -298,7 +301,7 @@ class Loop:
         self.call_at(self.next_multiple(period), again)
 
     def next_multiple(self, period: float) -> float:
-        """Return the next time that is a multiple of `period` seconds after `phase`."""
+        """Return the next time of the form `self.phase + n * period`."""
         now = self.clock()
         return now + period - (now - self.phase) % period
 

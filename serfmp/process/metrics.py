@@ -1,7 +1,8 @@
 """Counters, gauges and samples of one process.
 
-Names are those of Serf and memberlist; our own begin with `serfmp.`. Some contain names of events or handlers, which
-users and peers choose, so their number is limited. All other names are always accepted, because alerts depend on them.
+Metric names match Serf's and memberlist's, and our additions begin with `serfmp.`. Metrics named after events or
+handlers are limited in number, because users and peers can invent such names freely. All other metrics are always
+accepted, because alerts depend on them.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ NAME_LIMIT: Final[
         int, Bound("values of further names are counted under one name", "serfmp.metrics.refused", "it * 3 * 2048")
     ]
 ] = 1024
-"""Number of metrics of one kind at which new ones named after events, queries or handlers are rejected."""
+"""Maximum number of metric names per metric type.
+
+Only names derived from events, queries or handlers are ever rejected.
+"""
 
 NAMED_BY_USERS: Final = ("serf.events.", "serf.queries.", "agent.invoke.")
 """Prefixes of the metrics named after events, queries or handlers. Any other name must come from a fixed set."""
@@ -30,14 +34,14 @@ BOUNDS: Final = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000, 250
 """Inclusive upper bounds of the histogram, in the unit of the sample."""
 
 SAMPLE_VALUES: Final = 32
-"""Maximum number of raw values that a report includes per sample. They are sent to statsd."""
+"""Maximum number of raw values per histogram in a report, for forwarding to statsd."""
 
 PENDING_VALUES: Final = 512
-"""Maximum number of values that a sample buffers before aggregating them. Equal values are aggregated together."""
+"""Maximum number of values that a histogram buffers before aggregating them."""
 
 
 class Summary(NamedTuple):
-    """A `Sample`'s statistics in serializable form. Integers are not converted to floats, as monitors print them."""
+    """A `Sample`'s statistics in serializable form. Integers stay integers, so monitors print them without decimals."""
 
     size: int
     """Number of values."""
@@ -50,7 +54,7 @@ class Summary(NamedTuple):
 
 
 class Sample:
-    """Statistics and histogram of the values with one name."""
+    """Summary statistics and a histogram of the measurements recorded for one metric."""
 
     __slots__ = ("_pending", "buckets", "count", "high", "low", "squares", "total", "values")
 
@@ -86,7 +90,7 @@ class Sample:
         self.values += values[: SAMPLE_VALUES - len(self.values)]
 
     def merge(self, summary: Summary) -> None:
-        """Add the values of another sample. Its raw values are not kept."""
+        """Merge in another histogram's statistics, ignoring its raw values."""
         count, total, squares, low, high, buckets, _values = summary
         if not count:
             return
@@ -117,12 +121,12 @@ class Sample:
 
 
 def has_room(names: Collection[str], name: str, limit: int = NAME_LIMIT) -> bool:
-    """Return whether a table of metrics with these `names` accepts a value for `name`."""
+    """Return whether the metric `name` may be recorded. New user-defined names are rejected once `names` is full."""
     return name in names or len(names) < limit or not name.startswith(NAMED_BY_USERS)
 
 
 class Metrics:
-    """The metrics of this process. Counters with constant names may be changed directly in `counters`."""
+    """The metrics of this process. Callers may increment `counters` directly if the metric name is hard-coded."""
 
     def __init__(self) -> None:
         self.counters: Counter[str] = Counter()
@@ -147,11 +151,11 @@ class Metrics:
             self.counters[OVERFLOW] += 1
 
     def sample(self, name: str, value: float) -> None:
-        """Add a value to a sample, in milliseconds, bytes or items."""
+        """Record a measurement (milliseconds, bytes or items) in the histogram `name`."""
         self.samples(name, (value,))
 
     def samples(self, name: str, values: Iterable[float]) -> None:
-        """Add several values to a sample."""
+        """Record several measurements in the histogram `name`."""
         found = self._samples.get(name)
         if found is None:
             if not has_room(self._samples, name):

@@ -43,7 +43,7 @@ class Replica:
         self.versions: dict[str, str] = {}
         """The serfmp version by member name, for the members that announce one."""
         self.records: dict[str, bytes] = {}
-        """Service record by member name, for the members that have one."""
+        """Each member's encoded service instances, if any, by member name."""
         self.on_change: list[Callable[[str, Member | None], None]] = []
         """Called with the name and the new state of each member that has changed; None if it was removed."""
         self.on_record: list[Callable[[Member], None]] = []
@@ -51,7 +51,10 @@ class Replica:
         self.on_table: list[Callable[[], None]] = []
         """Called when a whole member table has arrived."""
         self.own_record = TableCopy(OWN_RECORD_TABLE, RecordVersion, self._on_own_record)
-        """A copy of the local service record, so that reads show a registration before its request returns."""
+        """A copy of the local node's service record.
+
+        It ensures that a client that registers a service sees that service in its very next read.
+        """
         self._stats: dict[str, str] = {}
         self._unconfirmed: set[str] | None = None
         """While a snapshot is loading, the known members that it has not listed yet; otherwise None."""
@@ -79,7 +82,7 @@ class Replica:
         return _decode(self.rows[name], self.records.get(name, b"")) if name in self.rows else None
 
     def members(self) -> Iterator[Member]:
-        """Yield all members. Each is decoded, so keep an index with `on_change` instead of calling this often."""
+        """Decode and yield all members. This is slow, so frequent readers should use `on_change` instead."""
         return (_decode(row, self.records.get(name, b"")) for name, row in self.rows.items())
 
     def counts(self) -> Counter[MemberStatus]:
@@ -89,7 +92,7 @@ class Replica:
         return self._counts
 
     def serf_stats(self) -> dict[str, str]:
-        """Return the `serf` section of `stats`. Members are counted here, so that it agrees with `members`."""
+        """Return the `serf` section of `stats`, with member counts from this replica to match the `members` command."""
         counts = self.counts()
         return {
             **self._stats,

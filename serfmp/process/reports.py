@@ -1,13 +1,14 @@
-"""Reports to the monitors of the agent: metrics of a process, and messages about probes, handlers and so on.
+"""Sends a process's metrics and activity messages, such as probe results, to monitoring clients (monitors).
 
-How often a process reports depends on whether the agent has monitors, which the heartbeat page shows:
+A timestamp in shared memory tells each process whether the agent is being monitored, which determines how often the
+process reports:
 
 * With monitors, metrics are reported every second, and messages every quarter of a second.
 * Without monitors, both are reported every 5 seconds, or when many messages are waiting. The first monitor gets a
   report immediately.
 
-Reports are only for monitors; nothing else depends on them. If a report cannot be sent, its content is part of the next
-one.
+The RPC process collects the reports, and uses them only for monitoring. If a report cannot be sent, its content is part
+of the next one.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from serfmp.process.loop import Loop
 
 MESSAGES_PERIOD: Final = 0.25
-"""Seconds between reports of messages while the agent is being monitored."""
+"""Seconds between reports of activity, such as probe results, while the agent is being monitored."""
 
 METRICS_PERIOD: Final = 1.0
 """Seconds between reports of metrics while the agent is being monitored."""
@@ -36,7 +37,7 @@ UNMONITORED_PERIOD: Final = 5.0
 """Seconds between reports while the agent is not being monitored."""
 
 MONITOR_POLL_PERIOD: Final = 0.05
-"""Minimum seconds between checks for monitors."""
+"""Minimum seconds between checks of whether the agent is being monitored."""
 
 MESSAGE_LIMIT: Final[
     Annotated[int, Bound("the newest are dropped", "serfmp.watching.happenings_lost", "it * 4096")]
@@ -60,7 +61,7 @@ class Reporter:
         """Gauges for one report only. `before_metrics` callbacks refill this dict, and must limit its size."""
         self._messages: list[frames.Message] = []
         self._has_timer = False
-        """Whether a report of messages is scheduled."""
+        """Whether a timer will send the queued monitor messages."""
         self._lateness = 0.0
         """Maximum lateness of the event loop since the last report of metrics, in seconds."""
         self._is_monitored = False

@@ -25,7 +25,7 @@ PROCESS_LIMITS: Final = "ulimit -u, TasksMax= or pids.max"
 """The settings that limit processes and threads for a user, a systemd service and a container."""
 
 EXIT_SHORTAGE: Final = 75
-"""Exit code when a thread cannot be created (EX_TEMPFAIL in sysexits.h). The process keeps its saved state."""
+"""Exit code when a thread cannot be created (EX_TEMPFAIL). The restarted process may reuse its saved state."""
 
 _ADVICE: Final = {
     errno.EMFILE: "; raise the limit (ulimit -n)",
@@ -86,9 +86,8 @@ class HeapTrimmer:
 
 
 def map_large_blocks() -> None:
-    """Keep large blocks out of the heap, in processes that receive long messages from untrusted peers.
+    """Make large allocations always use `mmap`, so that long messages from untrusted peers cannot fragment the heap.
 
-    By default, glibc raises its threshold when the first large block is freed, up to 32 MiB. Later blocks then leave
-    holes in the heap, and are copied when they grow.
+    By default, glibc raises its `mmap` threshold, up to 32 MiB, once a large allocation is freed.
     """
     map_blocks_from(MAPPED_SIZE)

@@ -1,8 +1,8 @@
-"""Files in `state_dir`, in which drains, rollouts and the key-value store survive a restart of the agent.
+"""Persists drains, rollouts and the key-value store as files in `state_dir`.
 
 A file is one line, `serfmp-state CRC VERSION`, and then its content. The checksum covers everything after it, so damage
-to the version is not mistaken for a newer format. A file is only ever replaced as a whole: a new one is synced and then
-renamed. Whatever fails, the file has the old or the new content.
+to the version is not mistaken for a newer format. Files are replaced atomically, so a crash leaves either the old or
+the new content.
 
 A damaged file is renamed to `NAME.damaged`, and then counts as missing. A file that cannot be read, or has another
 version, causes an error and is left in place: the caller must not overwrite it.
@@ -50,7 +50,10 @@ class DamagedFileError(UserError):
 
 
 def read_state(path: str, version: int) -> bytes | None:
-    """Return the content of a file, or None if it is missing. Raise `DamagedFileError` or another `UserError`."""
+    """Return a state file's content, or None if it is missing.
+
+    Raise `DamagedFileError` if it is corrupt, and `UserError` for other failures.
+    """
     try:
         with containing_directory(path) as (directory, name):
             if not is_own_file(directory, name):
@@ -184,7 +187,7 @@ class StateFile:
         self._write_next()
 
     def remove(self, callback: Callable[[str], None]) -> None:
-        """Remove the file, in order with the calls of `save`."""
+        """Remove the file after any write in progress, superseding queued `save` calls."""
         self.save(None, callback)
 
     def _write_next(self) -> None:

@@ -53,7 +53,10 @@ COMPACT_FLOOR: Final = 256 * 1024
 """Minimum bytes in use before `compact_some` starts to compact the table."""
 
 COMPACT_FACTOR: Final = 3
-"""Growth factor that triggers the next compaction, unless half of the free space is used up first."""
+"""The table is compacted when it reaches this multiple of its size after the previous compaction.
+
+Compaction starts sooner if half of the free space is used up.
+"""
 
 ROWS_PER_STEP: Final = 2048
 """Entries that one call of `Table.compact_some` handles: at most 5 ms of work."""
@@ -72,12 +75,12 @@ class TableFullError(InternalError):
 
 
 def create(name: str) -> int:
-    """Create an empty table. Return its descriptor, which child processes inherit. Raise OSError."""
+    """Create an empty shared-memory table and return its descriptor. Raise OSError on failure."""
     return memory.create(name, max(SMALLEST_SIZE, memory.allowed_size(_SIZE)))
 
 
 def size_warning() -> str:
-    """Return a warning for the operator if the file size limit makes tables smaller, or else an empty string."""
+    """Return a warning if `ulimit -f` restricts the agent's shared memory, or "" otherwise."""
     allowed = memory.allowed_size(_SIZE)
     if allowed == _SIZE:
         return ""
@@ -101,7 +104,7 @@ class Table:
     def __init__(self, descriptor: int) -> None:
         self._map = memory.attach(descriptor)
         self.capacity = (len(self._map) - _HEADER) // 2
-        """Maximum total size of the entries in bytes. The other half of the memory is reserved for compaction."""
+        """Maximum total size of the entries in bytes. Compaction needs as much memory again."""
         self._bank = self._read_word(_BANK_AT)
         self._used = self._read_word(_USED_AT[self._bank])
         self._compact_at = _compact_at(self._read_word(_COMPACTED_AT[self._bank]), self.capacity)
@@ -184,7 +187,7 @@ class Table:
         memory.release(self._map, start, self.capacity)
 
     def _find_latest(self, latest: dict[bytes, int], used: int) -> Iterator[None]:
-        """Add the position of the latest entry of each key to `latest`. Yield after each step."""
+        """Store the offset of each key's newest entry in `latest`, yielding every `ROWS_PER_STEP` entries."""
         at = self._start(self._bank)
         end = at + used
         count = 0

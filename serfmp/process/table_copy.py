@@ -28,10 +28,10 @@ class TableReceiver(Protocol):
 
 
 class TableCopy(Generic[RowT]):
-    """A local copy of one detector table, with its rows by key. Pass it to `DetectorChannel`.
+    """A local replica of a key-value table owned by the detector process. Pass it to `DetectorChannel`.
 
-    `on_change(key, row)` is called for each row that differs, with None for a removed one, after `rows` has changed.
-    `on_complete()` is called at the end of each snapshot.
+    `on_change(key, row)` is called after a row is added, changed or removed (`row` is then None). `on_complete()` is
+    called at the end of each snapshot.
     """
 
     def __init__(
