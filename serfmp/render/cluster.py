@@ -1,4 +1,4 @@
-"""Provides an agent's members and values to the renderer and its templates. Each new connection error is logged."""
+"""Provides the cluster's members, services and key-value entries to templates."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from serfmp.render.verdicts import Verdicts, find_usable, guard_services, infer_
 from serfmp.text.plurals import first_few
 
 STALE_POLL: Final = 1.0
-"""Seconds between polls of the stale instances, while there are any."""
+"""Seconds between polls of the agent while it serves stale service data."""
 
 NAMES_SHOWN: Final = 10
 """Maximum number of members that a log line names per status change, such as joined or failed."""
@@ -42,22 +42,22 @@ class FollowedCluster:
         self.stale: list[tuple[Node, bytes]] = []
         """Members that are not alive but whose last known instances are still served, with their service records."""
         self._services = ServiceMap()
-        """The instances that all templates share."""
+        """The service instances, cached for all templates."""
         self._service_rows: list[tuple[Node, bytes]] = []
-        """The members and service records from which `_services` was built."""
+        """The member data from which the cached `_services` was built."""
         self._next_poll = math.inf
-        """When to poll the agent for changes to its stale instances, which no event announces."""
+        """When to next poll the agent's stale service data, which changes without triggering events."""
         self._own = ""
         self._stats: Mapping[str, str] = {}
         """The `serf` section of the agent's statistics, as of the last `look`."""
         self._verdicts = Verdicts()
         """The agent's assessment of how fresh its service data is, as of the last `look`."""
         self.usable: frozenset[str] | None = None
-        """The services with a usable instance. Reset to None by `look`; `services` sets it if the view is current."""
+        """The services with a usable instance. None until `services()` runs, or if the agent's data may be stale."""
         self._has_changed = False
         self._logged_error = ""
         self._connected_at = (0, 0.0)
-        """The count of connections to the agent so far, and the agent's start time as estimated on the latest one."""
+        """Caches the agent's start time, so that it is fetched once per connection: `(connection number, time)`."""
 
     @property
     def is_connected(self) -> bool:
@@ -89,7 +89,7 @@ class FollowedCluster:
         return has_changed
 
     def look(self) -> tuple[View, list[Node]]:
-        """Return the agent's current view, and its members sorted by name. Raise `ClientError`."""
+        """Fetch the agent's state, and its members sorted by name. Raise `ClientError` if a request fails."""
         # Before and after all other reads: meanwhile the agent may lose contact, or find the members.
         before = self._read_stale()
         watch, stats = self._watch, self._watch.ask(lambda client: client.stats())
@@ -129,10 +129,11 @@ class FollowedCluster:
     def services(
         self, *, has_file: bool, trusts_new: bool, is_forced: bool, last_usable: frozenset[str] | None
     ) -> ServiceMap:
-        """Return the service instances as of the last `look`. Using a service of unknown state raises `HeldError`.
+        """Return the service instances that `look()` last fetched, for use in a template.
 
-        `is_forced` suppresses that error, and `trusts_new` does so only for an agent that has just started without
-        seeds. `last_usable` names the services that had a usable instance in the last current view.
+        The result raises `HeldError` when a template accesses a service about which the agent lacks reliable data.
+        `is_forced` disables this protection, and `trusts_new` disables it for a newly started agent without seeds. See
+        `guard_services` for the other arguments.
         """
         is_current, unknown, reason = self._verdicts
         # Only while the view may be stale: otherwise one member whose record never arrives would freeze the file.
@@ -148,15 +149,15 @@ class FollowedCluster:
         return guard_services(self._services, held, reason, has_file=has_file, last_usable=last_usable)
 
     def _find_unrecorded(self) -> list[str]:
-        """Return the live members that advertise a service record of which no version has been received."""
+        """Return the live members whose advertised service record has never arrived."""
         alive = [member for member in self._watch.members.values() if member.status == "alive"]
         return [member.name for member in alive if RECORD_TAG in member.tags and member.name not in self._watch.records]
 
     def values(self, *, accepts_old: bool) -> TextMap:
-        """Return the key-value store, and watch it. Raise `UserError` if the agent has none, or `ClientError`.
+        """Return the key-value store's contents, and subscribe to changes. May block while a new agent waits for peers.
 
-        Raise `HeldError` if the agent may lack values, unless it has an old complete copy and `accepts_old` is set. A
-        new agent without seeds or values first waits for other members to contact it, which delays this call.
+        Raise `HeldError` if the store is not synced; `accepts_old` tolerates a complete but outdated copy. Raise
+        `UserError` if the store is disabled, and `ClientError` if the connection fails.
         """
         own = self._nodes.get(self._own)
         if own is None or not has_orchestration(own.tags):
@@ -173,7 +174,7 @@ class FollowedCluster:
         return TextMap({key: (entry.value or b"").decode(errors="surrogateescape") for key, entry in entries})
 
     def round_trip_s(self, name: str) -> float | None:
-        """Estimate the round trip from the agent to a member; None if it is unknown. Raise `ClientError`."""
+        """Return the estimated round-trip time to a member, or None. Raise `ClientError` if the request fails."""
         return self._watch.round_trip_s(name, self._own)
 
     def _read_stale(self) -> StaleServices:

@@ -16,22 +16,25 @@ from serfmp.system.paths import temporary_base
 from serfmp.system.scripts import start_detached, take_exit
 
 OUTPUT_LIMIT: Final = 2000
-"""Maximum number of bytes that an error quotes from the output of a command."""
+"""Maximum bytes of a failed command's output to include in the error message."""
 
 GRACE: Final = 0.5
 """Seconds between SIGTERM, which `sudo` passes on, and SIGKILL, which it cannot."""
 
 _FOR_RENDERER: Final = frozenset({AGENT_NICE, AGENT_WITHHOLDS, LOAD_ID})
-"""Variables withheld from commands, because a renderer that they start would mistake itself for a handler."""
+"""Environment variables that check and reload commands do not inherit.
+
+Otherwise a nested `serfmp render` would behave as if the agent had started it as a handler.
+"""
 
 _TOKENS: Final = ("SERF_RPC_AUTH", "SERF_RPC_AUTH_FILE", "SERFMP_RPC_AUTH", "SERFMP_RPC_AUTH_FILE")
 
 
 class RunningCommand:
-    """A running check or reload command. Daemons it starts outlive the renderer. Creating one may raise `OSError`.
+    """A check or reload command that runs in the background. The constructor starts it, and may raise `OSError`.
 
-    Its output goes to a file, because a service that the command starts may keep it open. Where no SIGCHLD signals its
-    exit, a thread calls `wake()`.
+    The command may start daemons, which outlive the renderer and can keep its output open. So the output goes to a file
+    instead of a pipe. On platforms without SIGCHLD, a thread calls `wake()` when the command exits.
     """
 
     def __init__(self, command: ShellCommand, wake: Callable[[], None] | None = None) -> None:
@@ -54,7 +57,10 @@ class RunningCommand:
         return self._deadline if self.is_terminated else min(self._deadline, stop_at)
 
     def terminate(self) -> None:
-        """Send SIGTERM and start the grace period, which runs in full: the shell may exit before its children."""
+        """Send SIGTERM to the command, and allow `GRACE` seconds before SIGKILL.
+
+        The wait continues even if the shell exits, because its children may still be running.
+        """
         self.is_terminated, self._deadline = True, time.monotonic() + GRACE
         self.group.terminate()
 

@@ -68,7 +68,7 @@ def _b64encode(text: object, encoding: str = "utf-8") -> str:
 
 
 def _b64decode(text: object, encoding: str = "utf-8") -> str:
-    """Return the decoded text. Bytes that are not UTF-8 reach the file unchanged."""
+    """Decode base64 text. Invalid UTF-8 is preserved in the rendered output."""
     unbroken = "".join(str(text).split())  # the program base64 writes lines
     try:
         data = base64.b64decode(unbroken, validate=True)
@@ -98,7 +98,7 @@ def _ternary(condition: object, if_true: object, if_false: object) -> object:
 
 
 def _combine(*maps: Any, recursive: bool = False) -> EntryMap[object]:
-    """Return the entries of all maps, or lists of maps; later ones win."""
+    """Merge dicts, or lists of dicts, into one. Later values win."""
     combined: EntryMap[object] = EntryMap()
     for entries in _flatten(maps):
         for key, value in entries.items():

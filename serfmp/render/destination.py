@@ -1,8 +1,9 @@
 """Writes rendered files, with the same safeguards as the agent's own files (`serfmp.system.paths`).
 
-`.NAME.lock` beside the file belongs to one renderer at a time, and contains the file's `Memory` as JSON. In the old
-format it was empty, or contained `reload` while a reload was pending. `.NAME.new` exists while the check runs. If the
-directory cannot be written, both are in a private directory among the temporary files.
+`.NAME.lock` beside the file belongs to one renderer at a time, and contains the saved render state (`Memory`) as JSON.
+Older versions left it empty, or wrote `reload` while a reload was pending. `.NAME.new` holds new content while the
+template's check command validates it. If the renderer cannot write to the directory, these two helper files go in a
+private temporary directory.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ from serfmp.system.survivors import Survivors
 from serfmp.text.digests import short_digest
 
 SIZE_LIMIT: Final = 256 * 1024 * 1024
-"""Maximum size of a destination file, and of its stored `Memory`, in bytes."""
+"""Maximum size in bytes of a rendered file, and of the render state saved in its lock file."""
 
 NEW_MODE: Final = 0o644
 
 
 class LockedError(UserError):
-    """Another renderer has the lock."""
+    """Another renderer has locked the output file."""
 
 
 class Destination:
@@ -49,7 +50,10 @@ class Destination:
         """Path of the lock file without `.lock`."""
 
     def open(self, *, locks: bool = True) -> None:
-        """Locate the file, lock it and load its saved render state. Raise `LockedError` or `UserError`."""
+        """Lock the output file and load its saved render state.
+
+        Raise `LockedError` if another renderer holds the lock, and `UserError` if the path is unusable.
+        """
         if fault := find_name_fault(self.path):
             raise UserError(f"cannot write {self.path!r}: {fault}")
         with _explained("write", self.path), containing_directory(self.path) as (directory, name):
@@ -92,17 +96,17 @@ class Destination:
             self._store(known)  # the lock file was removed, or the path leads to a new directory
 
     def close(self) -> None:
-        """Release the lock."""
+        """Unlock the output file."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
 
     def remember(self, memory: Memory) -> None:
-        """Persist `memory`, but keep the current `survivors`: `memory` may predate a command that left processes."""
+        """Save the render state, except for `memory.survivors`, which only `note_killed` may update."""
         self._store(replace(memory, survivors=self.memory.survivors))
 
     def find_refusal(self, command: str) -> str:
-        """Return why a command must not start while its unkillable earlier runs exist; "" if it may start."""
+        """Return an error message if unkillable processes from earlier runs block `command`, or ""."""
         return Survivors(self.memory.survivors.get(_digest(command), ())).find_refusal()
 
     def note_killed(self, command: str, pids: Iterable[int]) -> None:
@@ -126,7 +130,7 @@ class Destination:
             self.memory = memory
 
     def read(self) -> tuple[bytes | None, int]:
-        """Return the file's content (None if it does not exist) and its version number, by default its mtime."""
+        """Return the file's content (None if missing) and saved version number. If none was saved, use the mtime."""
         with _explained("read", self.path), suppress(FileNotFoundError):
             content = read_bytes(self.path, SIZE_LIMIT, opener=open_file, regular_only=True)
             return content, self.memory.serial or int(Path(self.path).stat().st_mtime)
@@ -152,11 +156,11 @@ class Destination:
             os.unlink(name, dir_fd=directory)
 
     def back_up(self, content: bytes, template: Template) -> None:
-        """Write `NAME.bak`."""
+        """Save `content` beside the output file, with a `.bak` suffix."""
         self._write_beside(f"{Path(self.path).resolve()}.bak", content, template)
 
     def _write_beside(self, path: str, content: bytes, template: Template) -> None:
-        """Create `path` with the destination's owner and mode. If setting those is not permitted, it stays private."""
+        """Create `path` with the output file's owner and mode. If that is denied, only its owner can read `path`."""
         (uid, gid), mode = find_owner(template.owner), NEW_MODE
         with _explained("write", path), ExitStack() as stack:
             Path(path).unlink(missing_ok=True)
@@ -185,7 +189,7 @@ class Destination:
 
 
 def find_owner(text: str) -> tuple[int, int]:
-    """Return the uid and gid for `USER:GROUP`, with -1 for a missing part. Raise `UserError`."""
+    """Resolve `USER:GROUP` to (uid, gid), with -1 for an omitted part. Raise `UserError` for unknown names."""
     user, _, group = text.partition(":")
     try:
         return find_user(user) if user else -1, find_group(group) if group else -1
@@ -198,7 +202,7 @@ def _digest(command: str) -> str:
 
 
 def _decode(stored: bytes) -> Memory:
-    """Decode a stored `Memory`. Damaged or old-format data shows only whether a reload may be pending."""
+    """Decode the saved render state. Unparsable text is taken to mean that the reload command must still run."""
     try:
         return msgspec.convert(json.loads(stored), Memory)
     except (ValueError, RecursionError):

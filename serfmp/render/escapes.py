@@ -34,7 +34,7 @@ _NOT_UNICODE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 class HostName(str):
-    """A host name as the address of an instance. `serfmp.model.services.definition_rules` checks its characters."""
+    """A service address that is a validated host name rather than an IP address."""
 
     __slots__ = ()
 
@@ -73,12 +73,12 @@ def is_port(value: object) -> bool:
 
 
 def is_ip(value: object) -> bool:
-    """Return whether the value is an IP address as text, without an interface. An undefined value is no address."""
+    """Return whether `value` is an IP address string with no zone suffix such as `%eth0`."""
     return isinstance(value, str) and _is_address(value)
 
 
 def is_ipv6(value: object) -> bool:
-    """Return whether the value is an IPv6 address as text, without an interface."""
+    """Return whether `value` is an IPv6 address string with no `%eth0`-style suffix."""
     return is_ip(value) and ":" in str(value)
 
 
@@ -103,7 +103,7 @@ ESCAPES: Final[Mapping[str, Callable[..., str]]] = {
     "yaml": to_yaml,
     "zone_label": zone_label,
 }
-"""The filters by their names in templates."""
+"""The Jinja escaping filters, by name."""
 
 TESTS: Final[Mapping[str, Callable[[object], bool]]] = {"ip": is_ip, "ipv6": is_ipv6, "port": is_port}
 

@@ -27,7 +27,7 @@ _Value = TypeVar("_Value")
 
 
 class EntryMap(dict[str, _Value]):
-    """A map whose keys come from the network: `map.NAME` is always an entry, and only `map.NAME()` a method."""
+    """A dict for untrusted keys. In templates, `map.items` looks up a key, while `map.items()` calls the method."""
 
     def copy(self) -> EntryMap[_Value]:
         """Return a copy that a template can change."""
@@ -43,13 +43,13 @@ def _describe_unknown_status(text: str) -> str:
 
 
 def require_status(text: str) -> None:
-    """Raise `UserError` unless this is a status: a typo must not look like "no such members"."""
+    """Raise `UserError` unless `text` is a valid member status, so that a typo does not silently match no members."""
     if text not in STATUSES:
         raise UserError(_describe_unknown_status(text))
 
 
 class StatusText(str):
-    """A member's status string. Comparing it with a nonexistent status, such as 'dead', only logs a warning."""
+    """A member status string that logs a warning when compared with a nonexistent status, such as 'dead'."""
 
     __slots__ = ()
     __hash__ = str.__hash__
@@ -68,7 +68,7 @@ class StatusText(str):
 
 
 class StateText(StatusText):
-    """The state of an instance. Comparing it with an unknown state is an error."""
+    """A service instance's state, such as "passing". Comparing it with a misspelled state raises `UserError`."""
 
     __slots__ = ()
 
@@ -93,12 +93,12 @@ class Node(msgspec.Struct, frozen=True):
 
 
 class ServiceNode(Node, frozen=True):
-    """An instance of a service: its member, with its own address and port. All filters for members accept it."""
+    """A service instance as templates see it: a `Node` with the instance's address and port."""
 
     service: str
     state: str
     node: str
-    """The same as `name`, as in the JSON of `serfmp services`."""
+    """An alias for `name`, matching the JSON output of `serfmp services`."""
     id: str
     service_tags: tuple[str, ...]
     """The tags of the instance. `tags` are those of its member."""
@@ -111,7 +111,7 @@ class ServiceNode(Node, frozen=True):
 
 
 class ServiceMap(EntryMap[list[ServiceNode]]):
-    """Instances by service. A service that no member offers is an empty list, so its templates still render."""
+    """Maps service names to their instances. An unknown service gives an empty list."""
 
     def __missing__(self, name: str) -> list[ServiceNode]:
         if not is_offered_name(str(name)):
@@ -122,7 +122,7 @@ class ServiceMap(EntryMap[list[ServiceNode]]):
         return super().__contains__(str(name).lower())
 
     def get(self, name: str, default: Any = None) -> Any:
-        """Return the instances of a service. Without any, return the default or an empty list, but never None."""
+        """Return a service's instances, or `default` for an unknown service. A None default means an empty list."""
         return self[name] if name in self or default is None else default
 
 
@@ -172,7 +172,10 @@ def _require_instances(name: str, given: Iterable[object]) -> list[ServiceNode]:
 
 
 def passing(instances: Iterable[object]) -> list[ServiceNode]:
-    """Return the passing and warning instances. Those without a port are omitted if any has a port."""
+    """Return the service instances whose state is `passing` or `warning`.
+
+    Instances without a port are dropped, unless none has a port.
+    """
     usable = [one for one in _require_instances("passing", instances) if ServiceState(str.__str__(one.state)).is_usable]
     # One registration without a port would make `host_port` fail, and so freeze the file for all others.
     return [one for one in usable if one.port] or usable
@@ -199,7 +202,10 @@ def alive(nodes: Iterable[Node]) -> list[Node]:
 
 
 def where(nodes: Iterable[Node], tag: str | Iterable[str] | Mapping[str, object] = "", status: str = "") -> list[Node]:
-    """Return the members with this status and all these tags: `role=web`, `role` with any value, a list, or a map."""
+    """Filter members by status and tags.
+
+    `tag` is `role=web`, or just `role` to accept any value. Pass a list or dict to require several tags.
+    """
     if isinstance(tag, Mapping):
         wanted = [(key, None if value is None else str(value)) for key, value in tag.items()]
     else:
@@ -224,9 +230,9 @@ def group_by_tag(nodes: Iterable[Node], tag: str) -> list[tuple[str, list[Node]]
 
 
 def by_rtt(nodes: Iterable[Node], round_trip_s: RoundTrip) -> list[Node]:
-    """Return the members with the nearest first, and those at an unknown distance last.
+    """Sort members by round-trip time, nearest first. Members with no estimate come last.
 
-    Distances are compared in whole milliseconds, then members by name, so that noise does not change a file.
+    Times are rounded to milliseconds and ties are broken by name, so that jitter does not change the rendered file.
     """
 
     def distance(node: Node) -> tuple[bool, int, str]:
@@ -237,11 +243,13 @@ def by_rtt(nodes: Iterable[Node], round_trip_s: RoundTrip) -> list[Node]:
 
 
 def labeled(nodes: Iterable[Node], kind: str, taken: Iterable[str] = ()) -> list[tuple[str, Node]]:
-    """Return (label, member) pairs. Each label is a unique `haproxy_name` or `zone_label` that is not in `taken`.
+    """Give each member or service instance a unique label, and return `(label, node)` pairs.
 
-    A member whose name needs no change keeps it. Others get a digest if their label is in use. An instance with an ID
-    of its own is named `NODE-ID`, even if it is alone on its node, so that its label does not depend on other
-    instances.
+    `kind` selects how names are escaped: `haproxy_name` or `zone_label`. A hash is appended to a label that is in
+    `taken` or already assigned. Names that need no escaping are assigned first.
+
+    A custom instance ID is always appended to the node name, as in `host1-blue`, so that adding instances renames
+    nothing.
     """
     escape = {"haproxy_name": haproxy_name, "zone_label": zone_label}.get(kind)
     if escape is None:
@@ -272,4 +280,4 @@ FILTERS: Final[Mapping[str, Callable[..., object]]] = {
     "tagged": tagged,
     "where": where,
 }
-"""The filters by their names in templates, except `by_rtt`, which needs an agent."""
+"""The Jinja filters by name. `by_rtt` is added separately, because it needs an agent."""

@@ -1,4 +1,4 @@
-"""The list that a template gets where a filter returns a generator."""
+"""Lets templates treat the generators returned by Jinja filters as lists."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from typing import Any
 class LazyList(Sequence[Any]):
     """A list that takes items from a generator only as they are needed.
 
-    So `members | selectattr('tags.role', 'eq', 'db') | first` does not fail for a later member without that tag.
+    For example, `members | selectattr('tags.role', 'eq', 'db') | first` stops at the first match. Evaluating every
+    member would raise if any lacked the tag.
     """
 
     __hash__ = None  # type: ignore[assignment]  # like a list

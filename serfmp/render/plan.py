@@ -1,12 +1,13 @@
-"""The core of the renderer: when files are rendered, and what is written and run then. It does no I/O of its own.
+"""Decides when the renderer updates files, and which commands it runs. This module does no I/O itself.
 
-Templates with the same reload command form a *group*. Its `Schedule` says when to try, and `draft` renders each file.
-`change` checks and writes the files, reloads once, and restores them if that fails. Two rules hold:
+Templates with the same reload command form a *group*, and are updated together. `Schedule` decides when an update is
+due, and `draft` renders each file in memory. `change` validates and writes the files, runs the reload command once, and
+restores the old files if that fails. There are two guarantees:
 
-1. A member leaves a file only on evidence. A restarted agent knows no members until it has joined, so the `Memory` of
-   each file has the members with which it was made. `require_evidence` compares them with those of the agent.
-2. The files converge. Every failed attempt is repeated. A reload is *owed* from before the first write until it has
-   succeeded, and the memory keeps that for the next renderer.
+1. A member is removed from a file only when it is known to be gone. A restarted agent knows no members until it has
+   joined, so `require_evidence` compares its member list with the list saved at the last render (`Memory`).
+2. Every failed update is retried. Before writing a file, the renderer records that a reload is pending (*owed*). That
+   flag survives renderer restarts, and is cleared when the reload command succeeds.
 """
 
 from __future__ import annotations
@@ -27,10 +28,13 @@ from serfmp.model.doubt import JUST_STARTED, NOT_JOINED
 from serfmp.text.plurals import counted
 
 RETRY: Final = 1.0
-"""Seconds until a failed attempt is retried, doubled after each failure. Also the delay after a `HeldError`."""
+"""Seconds before retrying a failed or postponed render. The delay doubles after each failure."""
 
 PARTIAL_WAIT: Final = 60.0
-"""Maximum seconds to wait for missing members once the agent has joined others: long enough for a reconnect attempt."""
+"""Maximum seconds to postpone rendering when a restarted agent has found only some of its previous members.
+
+This leaves time for one reconnect attempt.
+"""
 
 SAME_START: Final = 0.1
 """Tolerance in seconds when comparing agent start times to decide whether the agent has restarted."""
@@ -45,9 +49,9 @@ class View(NamedTuple):
     started: float
     """When the agent started. Serf does not report this, so for Serf it is when the connection was opened."""
     is_joining: bool | None
-    """Whether the agent has yet to exchange state with its cluster. None for an agent of Serf."""
+    """Whether the agent has yet to sync with its cluster. None for Serf agents."""
     stale: frozenset[str] = frozenset()
-    """The members that are not alive, but whose instances are served stale."""
+    """The unreachable members whose last known service instances are still served."""
     is_unattended: bool = False
     """Whether the renderer starts with the agent, instead of being run once by a user or a script."""
     is_new: bool = False
@@ -55,7 +59,7 @@ class View(NamedTuple):
     is_blank: bool = False
     """Whether the agent knows nothing yet: it has not joined its seeds, and has no saved services or values."""
     must_join: bool = False
-    """Whether the agent reports that it has not joined its cluster. `join_timeout` does not override this."""
+    """Whether rendering may be postponed beyond `join_timeout`, because the agent reports that it has not joined."""
     usable: frozenset[str] | None = None
     """The services with a usable instance; None if the view may be stale, or no template has read the services."""
 
@@ -76,15 +80,20 @@ class Memory(msgspec.Struct, frozen=True):
     """Start time of the agent from whose data the file was rendered, in seconds since the epoch."""
     held_since: float | None = None
     joined_at: float | None = None
-    """When an update was first held back even though the agent had joined other members."""
+    """When the renderer, while postponing an update, first saw that the agent had joined its cluster."""
     load_id: str = ""
     texts: dict[str, str] = {}
-    """For a template handler: the source of the template and its includes by name, saved at agent start or reload."""
+    """The source text of a `render` handler's template and includes, by file name, as of agent start or reload."""
     usable: frozenset[str] | None = None
-    """The services that had a usable instance in the last current view. Saved, as each handler run is a new process."""
+    """The services that were up when the file was last rendered from current data.
+
+    This must be saved because each run of a `render` handler is a new process.
+    """
     survivors: dict[str, list[tuple[tuple[int, float], ...]]] = {}
-    """The processes of killed runs (`serfmp.system.survivors`), by a digest of their command. `File.remember` leaves
-    them as they are."""
+    """Processes that may have survived when a command was killed, keyed by a hash of the command.
+
+    `File.remember` does not change this field.
+    """
 
 
 class ShellCommand(NamedTuple):
@@ -97,7 +106,7 @@ class ShellCommand(NamedTuple):
 
 
 class HeldError(UserError):
-    """The files stay as they are, because the agent may not know all members or values."""
+    """Raised to postpone updating a rendered file, because the agent may not know all members, services or values."""
 
 
 class File(Protocol):
@@ -140,10 +149,11 @@ class Draft(NamedTuple):
 
 
 class Schedule:
-    """When to render a group: immediately at first, then after changes and failures. Times are monotonic.
+    """Decides when to render a group of templates: at startup, after changes, and to retry failures.
 
-    Members often change together. So the group waits until nothing has changed for the `wait` minimum, but no longer
-    than the `wait` maximum after the first change. A random `splay` is added.
+    Members often change together, so changes are debounced by the `wait` setting, a (minimum, maximum) pair. Rendering
+    starts after `minimum` quiet seconds, or at most `maximum` seconds after the first change. A random delay of up to
+    `splay` is added. Times use the monotonic clock.
     """
 
     def __init__(self, templates: Sequence[Template], rng: Random) -> None:
@@ -156,7 +166,7 @@ class Schedule:
 
     @property
     def due(self) -> float:
-        """The time of the next attempt; infinite while the files are up to date."""
+        """When to render next; infinite while the files are up to date."""
         return min(self._quiet + self._delay, self._retry_at)
 
     def note_change(self, now: float) -> None:
@@ -166,7 +176,7 @@ class Schedule:
         self._quiet = min(now + self._minimum, self._latest)
 
     def begin(self) -> None:
-        """Clear the pending deadlines, because a render is starting that covers all changes so far."""
+        """Record that a render is starting, which makes any scheduled render unnecessary."""
         self._quiet = self._latest = self._retry_at = math.inf
 
     def end(self, now: float, error: UserError | None) -> None:
@@ -181,7 +191,7 @@ class Schedule:
 
 
 def draft(template: Template, file: File, render: Callable[[int], bytes], now: float) -> Draft:
-    """Return a file's old and newly rendered content, without writing it. Raise `UserError`.
+    """Return a file's old and new content, without writing it. Raise `UserError` if reading or rendering fails.
 
     `render(serial)` gets the file's version number, which advances only if the content changes.
     """
@@ -194,7 +204,7 @@ def draft(template: Template, file: File, render: Callable[[int], bytes], now: f
 
 
 def require_evidence(item: Draft, view: View) -> None:
-    """Raise `HeldError` if the new content may lack members merely because the agent has not discovered them yet.
+    """Raise `HeldError` if a rendered file may omit members that the agent has yet to discover.
 
     An agent that has just restarted knows only itself. Rendering that view would empty a load balancer.
     """
@@ -231,7 +241,7 @@ def require_evidence(item: Draft, view: View) -> None:
 
 
 def _may_lack_members(old: bytes, new: bytes, memory: Memory, view: View) -> bool:
-    """Return whether a restarted agent seems not to know the members from which the file was made."""
+    """Return whether a restarted agent may still be missing members that the previous render used."""
     if memory.members is not None:
         missing, known = len(memory.members - view.statuses.keys()), len(memory.members)
         # An agent that has joined learns nothing of members that went while it was down, so some may be missing.
@@ -244,7 +254,7 @@ def _may_lack_members(old: bytes, new: bytes, memory: Memory, view: View) -> boo
 
 
 def _wait_for_members(item: Draft, view: View) -> None:
-    """Raise `HeldError` while missing members may still appear. They may be gone, so most waits have a timeout."""
+    """Postpone the update by raising `HeldError` while the agent may still rediscover missing members."""
     timeout, memory, path = item.template.join_timeout, item.file.memory, item.file.path
     if view.must_join:  # not a guess: the agent says so itself
         raise HeldError(f"{path} was not updated: {NOT_JOINED}; run serfmp doctor to see why")
@@ -266,9 +276,10 @@ def _joined_at(memory: Memory, view: View) -> float:
 
 
 def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, bool]:
-    """Bring the files of a group up to date. Return whether the service was reloaded. Raise `UserError`.
+    """Update files that share a reload command, and return whether the command ran.
 
-    The caller runs each yielded command, and sends back why it failed, or "" on success.
+    The caller runs each yielded command, and sends back an error message, or "" on success. Raise `UserError` if a
+    check, write or reload fails.
     """
     for item in drafts:
         try:
@@ -302,10 +313,10 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
 
 
 class _Installation:
-    """Checks and writes the files of a group: all of them, or none.
+    """Validates and writes a set of files, rolling all of them back on failure.
 
-    A check command may read the group's other files, such as haproxy maps. So they are written before it runs, and
-    rolled back if it fails. The service does not read them until its reload.
+    A check command may read other rendered files, such as haproxy maps. Files without a check command are therefore
+    written first. Writing them early is safe, because the service reads its files only when it reloads.
     """
 
     def __init__(self, members: frozenset[str], *, is_owed: bool) -> None:
@@ -352,7 +363,10 @@ class _Installation:
                 yield from self._require_check(item)
 
     def _check(self, item: Draft) -> Generator[ShellCommand, str, str]:
-        """Return why a file's check fails, or "" if it passes. The result is cached until another file changes."""
+        """Run the check command on a file's new content. Return the error message, or "" on success.
+
+        The result is cached until another file in the same update is written.
+        """
         template, results = item.template, self._results
         if item.file.path not in results:
             with item.file.stage(item.new, template) as path:
@@ -368,7 +382,10 @@ class _Installation:
             raise UserError(f"{item.file.path} was not updated: {subject} {failure}")
 
     def _write(self, item: Draft) -> None:
-        """Write a rendered file. Until the whole update succeeds, its saved state lists both old and new members."""
+        """Write a rendered file, and save the state needed to roll it back.
+
+        Either the old or the new content may end up in use, so the saved member list covers both.
+        """
         file, memory = item.file, item.file.memory
         if item.old is None:
             members: frozenset[str] | None = self._members

@@ -1,4 +1,4 @@
-"""Drives the core (`serfmp.render.plan`) with the members of an agent, real files, commands and signals.
+"""The renderer's main loop, which performs the I/O for `serfmp.render.plan`.
 
 Everything happens on one thread, which waits for the agent, for the next attempt, and for signals. A command's exit
 also wakes it. All exited children are reaped, because the renderer may be PID 1 in a container.
@@ -41,13 +41,16 @@ HELD_WAIT: Final = 2.5
 """Seconds that a one-shot render waits for a newly started agent to join its cluster."""
 
 HELD_PATIENCE: Final = 60.0
-"""Seconds after which an update that is held back counts as a failure. Short holds follow every agent restart."""
+"""Seconds that a file update may wait for complete cluster data before it is reported as failed.
+
+Shorter waits are normal after an agent restart.
+"""
 
 STOP_WAIT: Final = 1.0
-"""Seconds that commands have to finish after the renderer has received SIGTERM."""
+"""Grace period in seconds for running commands after the renderer receives SIGTERM."""
 
 _SIGNALS: Final = frozenset({"SIGBREAK", "SIGCHLD", "SIGHUP", "SIGINT", "SIGTERM"})
-"""The signals that are handled, as far as the system has them."""
+"""The signals to handle, where the platform supports them."""
 
 Log = Callable[[str, str], None]
 """A logging callback: `log(level, text)`."""
@@ -62,7 +65,7 @@ class Mode(Enum):
 
 
 class _Stopped(BaseException):
-    """SIGTERM has interrupted a call to the agent, or a template."""
+    """Raised on SIGTERM to interrupt an RPC call or template rendering."""
 
 
 class _Group:
@@ -78,24 +81,27 @@ class _Group:
         self.fails_at = math.inf
         """Monotonic time from which the systemd unit's status lists this group's files as failed."""
         self.shown: dict[str, str] | None = None
-        """Statuses of the members in the last attempt that succeeded."""
+        """Each member's status at the last successful render."""
         self.present: set[str] = set()
-        """Paths of the files that existed after the last success. A reload may have moved one away on purpose."""
+        """The output files to recreate if they are deleted.
+
+        Files that the reload command itself moved away are excluded.
+        """
 
     @property
     def first_file(self) -> Destination:
-        """The file whose `Memory` records the surviving processes of the group's killed commands."""
+        """The first template's output file, whose lock file tracks unkillable check and reload processes."""
         return self.parts[0][2]
 
     def find_present(self) -> set[str]:
-        """Return the paths of the files that exist."""
+        """Return the output paths that exist on disk."""
         return {file.path for file in self.files if os.path.exists(file.path)}  # noqa: PTH110  Path.exists may raise
 
 
 class Renderer:
     """Keeps files rendered from templates. `read()` loads the templates, at startup and after each SIGHUP.
 
-    With `gives_up`, the renderer waits at most `join_timeout` even for an agent that has not joined its cluster.
+    With `gives_up`, files are rendered after `join_timeout` even if the agent has not joined its cluster.
     """
 
     def __init__(
@@ -112,7 +118,7 @@ class Renderer:
         self._next_file_poll = math.inf
         self._began = time.monotonic()
         self._errors: list[UserError] = []
-        """The final errors of the groups, if the renderer runs only once."""
+        """The errors that `run` returns in one-shot mode."""
         self._stop_at = math.inf
         self._must_read = self._is_interruptible = False
         self._wake_reader, self._wake_writer = socket_pair()
@@ -120,7 +126,7 @@ class Renderer:
             end.setblocking(False)
 
     def _make_groups(self, *, is_strict: bool) -> list[_Group]:
-        """Read settings and templates. With `is_strict`, raise a template's error now, not when it is rendered."""
+        """Load the templates, grouped by reload command. With `is_strict`, raise compile errors immediately."""
         groups: dict[object, list[tuple[Template, Source, Destination]]] = {}
         seen: set[str] = set()
         for template in self._read():
@@ -143,7 +149,7 @@ class Renderer:
         return Source(template.source, self._cluster.round_trip_s, warn, texts, template.line_ends)
 
     def _draft(self, group: _Group, *, locks: bool = True) -> tuple[list[Draft], View]:
-        """Render the files of a group. Raise `UserError` or `ClientError`."""
+        """Render a group's files in memory. Raise `UserError` if rendering fails, or `ClientError` if RPC fails."""
         for file in group.files:
             file.open(locks=locks)
         if self._mode is Mode.HANDLER:
@@ -172,7 +178,10 @@ class Renderer:
         return drafts, view._replace(usable=self._cluster.usable)
 
     def _keep_source(self, template: Template, source: Source, file: Destination) -> Source:
-        """Return a handler's template as saved at agent start, or at the last agent reload at which it compiled."""
+        """Return a `render` handler's template as it was when the agent last started or reloaded.
+
+        If that version does not compile, return it once to report the error, then fall back to the last good version.
+        """
         memory, load_id = file.memory, os.environ.get(LOAD_ID, "")
         if not load_id or memory.load_id != load_id or not memory.texts:
             texts = source.texts if source.error is None else memory.texts
@@ -185,7 +194,7 @@ class Renderer:
         self._make_groups(is_strict=True)
 
     def preview(self) -> Iterator[tuple[Draft, View]]:
-        """Render all files, and change nothing. Raise `UserError` or `ClientError`."""
+        """Render all files in memory. Raise `UserError` if rendering fails, or `ClientError` if RPC fails."""
         for group in self._groups:
             drafts, view = self._draft(group, locks=False)
             yield from ((item, view) for item in drafts)
@@ -193,9 +202,9 @@ class Renderer:
     # --- the loop -----------------------------------------------------------------------------------------------------
 
     def run(self, mode: Mode, report: Callable[[list[str]], None] = lambda _paths: None) -> list[UserError]:
-        """Run until SIGTERM or SIGINT, or the end of a single run. Return its errors, which were logged.
+        """Render once, or until SIGTERM or SIGINT, depending on `mode`. Return the errors, which are already logged.
 
-        After each step, `report` gets the paths of the files whose last attempt has failed.
+        `report` is called regularly with the paths that could not be updated.
         """
         self._mode = mode
         if mode is Mode.FOLLOW:
@@ -257,7 +266,7 @@ class Renderer:
         self._collect()
 
     def _note_removed_files(self, groups: list[_Group], now: float) -> None:
-        """Schedule an attempt for each up-to-date group from which a file has been removed."""
+        """Schedule a new render for output files that have been deleted."""
         for group in groups:
             if group.schedule.due == math.inf and not group.present <= group.find_present():
                 group.schedule.note_change(now)
@@ -298,7 +307,7 @@ class Renderer:
             self._log("INFO", f"reloaded the settings and {count}")
 
     def _collect(self) -> None:
-        """Continue the attempts whose commands have exited or timed out, and unlock files that are no longer used."""
+        """Resume the updates that were waiting for a now finished shell command, and unlock files no longer in use."""
         statuses = collect_exits(group.command for group in self._running if group.command)
         for group in list(self._running):
             command, now = group.command, time.monotonic()
@@ -339,7 +348,10 @@ class Renderer:
             self._log("INFO", f"{drafts[0].file.path}: ran the reload command")
 
     def _advance(self, group: _Group, failure: str | None) -> None:
-        """Resume a group's update with the result of its last command, until it starts another command or finishes."""
+        """Continue updating a group of templates until a shell command starts or the update finishes.
+
+        `failure` is the previous command's error message, if any.
+        """
         error = None
         try:
             while group.steps is not None:

@@ -1,9 +1,10 @@
-"""Jinja's sandbox, as templates run in it. It differs from plain Jinja where that would give a wrong file silently.
+"""The sandbox for templates. It departs from Jinja behavior that would silently produce wrong output.
 
-- `tags.items` is a tag and `tags.items()` the method, so that a missing tag is undefined whatever its name.
-- Filters other than `default` reject undefined values, but `items` treats a missing map entry as empty and warns.
+- `tags.items` always looks up a tag named "items". Only `tags.items()` calls the dict method.
+- Filters other than `default` reject undefined values, but the `items` filter treats a missing map entry as empty and
+  warns.
 - Filters return lists instead of generators, which have no length, are always true, and are empty at their second use.
-- A template may change its own lists and dicts, but no tags or values: later renderings get the same objects.
+- A template may change its own lists and dicts. Tags and values are read-only, because renders share them.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from serfmp.render.lazy_list import LazyList
 from serfmp.render.plan import HeldError
 
 SELF: Final = "_self"
-"""Name of the variable `self` in the compiled template, where Jinja itself uses `self` for blocks."""
+"""The internal name for the template variable `self`, which Jinja reserves."""
 
 _CALLED: Final = "()"
-"""Suffix added to the name of a map method where a template calls it, to distinguish it from a key."""
+"""Suffix that distinguishes the method call `tags.items()` from the key lookup `tags.items`."""
 
 _READING_METHODS: Final = frozenset({"copy", "get", "items", "keys", "values"})
 _MAP_METHODS: Final = _READING_METHODS | {"__setitem__", "clear", "pop", "popitem", "setdefault", "update"}
@@ -48,7 +49,7 @@ class _Undefined(jinja2.StrictUndefined):
 
 
 class _Held(_Undefined):
-    """A variable whose data may be incomplete on this agent. The `default` filter does not replace it."""
+    """A placeholder for data that the agent may lack. Using it raises `HeldError`, even with the `default` filter."""
 
     __slots__ = ()
 
@@ -59,7 +60,11 @@ class _LazyContext(jinja2.runtime.Context):
     environment: Sandbox
 
     def resolve_or_missing(self, key: str) -> object:
-        """Look up a variable. If computing it fails, return an undefined value: the template may define that name."""
+        """Look up a variable, computing it on demand.
+
+        Errors are raised only when the value is used, because Jinja also looks up variables that the template
+        overwrites.
+        """
         found: object = super().resolve_or_missing(key)
         if found is missing and key in self.environment.lazy:
             try:
@@ -117,7 +122,10 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
         return self._missing_field(obj, attribute) if _lacks(obj, attribute) else super().getattr(obj, attribute)
 
     def getitem(self, obj: object, argument: str) -> object:
-        """Return an entry. A missing entry is never a method of the same name: keys may come from the network."""
+        """Evaluate `obj[argument]`.
+
+        Unlike in Jinja, a missing key never resolves to a dict method, as keys are untrusted.
+        """
         if _lacks(obj, argument):
             return self._missing_field(obj, argument)
         if not isinstance(obj, dict):
@@ -127,19 +135,19 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
         return self.undefined(f"'{argument}' is not set", obj)
 
     def _missing_field(self, node: Node, name: str) -> jinja2.Undefined:
-        """Return an undefined value whose error lists the fields. Jinja's own would name the Python class."""
+        """Return an undefined value whose error message lists the valid fields of `node`."""
         subject = "an instance" if isinstance(node, ServiceNode) else "a member"
         fields = ", ".join(node.__struct_fields__)
         return self.undefined(f"{subject} has no field '{name}'; its fields are {fields}", node, name)
 
     def is_safe_attribute(self, obj: object, attr: str, value: object) -> bool:
-        """Allow `__setitem__` on a template's own lists and dicts, because Jinja has no assignment to an entry."""
+        """Let a template call `__setitem__` on lists and dicts that it created, since Jinja has no `x[key] = value`."""
         is_own = type(obj) in {dict, list, EntryMap}
         return (attr == "__setitem__" and is_own) or super().is_safe_attribute(obj, attr, value)
 
 
 def _lacks(obj: object, name: object) -> TypeGuard[Node]:
-    """Return whether this is a member or an instance that has no field with this name."""
+    """Return whether `obj` is a cluster member or service instance that has no attribute called `name`."""
     return isinstance(obj, Node) and isinstance(name, str) and not hasattr(obj, name)
 
 
@@ -168,12 +176,16 @@ def _guard(name: str, function: Callable[..., object]) -> Callable[..., object]:
 
 
 class _Tokens(jinja2.ext.Extension):
-    """Renames the `self` variable, marks calls of map methods, and sets line endings, which Jinja normalizes to LF."""
+    """Rewrites template tokens to override how Jinja treats `self`, dict methods and line endings."""
 
     environment: Sandbox
 
     def filter_stream(self, stream: TokenStream) -> Iterator[Token]:
-        """Yield a template's tokens with `self` renamed, map method calls marked, and line endings set."""
+        """Rewrite a template's tokens before Jinja parses them.
+
+        This renames the reserved variable `self`, distinguishes the call `tags.items()` from the key lookup
+        `tags.items`, and applies the configured line endings.
+        """
         ends = re.findall(r"\r\n|\r|\n", self.environment.texts[stream.name or ""])
         after_dot = False
         for token in stream:

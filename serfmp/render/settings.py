@@ -26,7 +26,7 @@ SHARED: Final = ("wait", "splay", "join_timeout", "line_ends", "withhold_secrets
 
 
 def parse_template(text: str) -> Template:
-    """Return the template of a flag: `SOURCE:DESTINATION[:RELOAD]`, or a JSON object with the keys of a table."""
+    """Parse a `-template` argument: `SOURCE:DESTINATION[:RELOAD]`, or a JSON object of template settings."""
     if text.lstrip().startswith("{"):
         try:
             values = json.loads(text)

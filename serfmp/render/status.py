@@ -27,7 +27,7 @@ class UnitStatus:
         self._sent = ""
 
     def update(self, failed: Sequence[str]) -> None:
-        """Notify systemd if the status has changed. `failed` has the files whose last attempt has failed."""
+        """Notify systemd if the status has changed. `failed` lists the files that could not be updated."""
         text = f"cannot update {first_few(failed, 5)}" if failed else RENDERER_IS_WELL
         if self._watch.error is not None:
             text = f"cannot reach its agent: {self._watch.error}"

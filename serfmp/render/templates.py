@@ -1,14 +1,14 @@
 """Reads and renders Jinja templates.
 
-A template sees `members` (a list, by name), `self` (the agent's own member), `services` (instances by service),
-`values` (the key-value store), `env` (the environment variables of this process) and `serial` (a number that grows
-with each change of the file). Undefined names are errors. Templates run in a sandbox (`serfmp.render.sandbox`).
+A template sees `members` (sorted by name), `self` (the agent's own member), `services` (instances by service), `values`
+(the key-value store), `env` (the environment variables of this process) and `serial` (a number that grows with each
+change of the output). Undefined names are errors. Templates run in a sandbox (`serfmp.render.sandbox`).
 
-`services` and `values` are made when a template first uses them, so other templates work with any agent.
+`services` and `values` are fetched lazily, so templates that use neither work with agents that lack them.
 
-Each file is read once, so edits take effect only after a reload. Files included by a literal name are read with the
-template, and may be anywhere. A name that is computed may come from the network: it must be below the template's
-directory, and is read at its first use.
+Template files are read once, so edits require a reload. An include with a literal path is read up front, from any
+directory. A computed path may come from the network, so it must lie below the template's directory, and is read on
+first use.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _INCLUDES: Final = (syntax.Include, syntax.Import, syntax.FromImport, syntax.Ext
 class Source:
     """A template with the files that it includes. `error` is why it does not compile, or None.
 
-    `texts` maps file names to their source. Files passed in it are not read from disk.
+    `texts` maps file names to source text to use instead of reading from disk.
     """
 
     def __init__(
@@ -144,7 +144,7 @@ class Source:
             warn_in_template.reset(token)
 
     def _warn_once(self, text: str) -> None:
-        """Warn with file and line of the running template, once for each line."""
+        """Log a warning at most once per template line, prefixed with `FILE:LINE`."""
         place = str(self._path)
         for frame, line in traceback.walk_stack(inspect.currentframe()):
             if template := frame.f_globals.get("__jinja_template__"):

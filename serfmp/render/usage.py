@@ -1,6 +1,7 @@
-"""Finds out for `serfmp doctor` whether a handler of the agent, or the renderer's unit, renders a service.
+"""Tells `serfmp doctor` whether a configured template mentions a service.
 
-Only the template's source is searched, because rendering it would run its code as the doctor's user.
+This covers the templates of `render` handlers and those in `render.toml`. They are searched as text, because rendering
+would execute their code with the privileges of whoever runs `serfmp doctor`.
 """
 
 from __future__ import annotations

@@ -21,14 +21,14 @@ class Verdicts(NamedTuple):
     """The agent's assessment of how fresh its service data is."""
 
     is_current: bool = True
-    """Whether the agent's data is up to date for services that have a usable instance."""
+    """Whether the instances that the agent reports as usable come from current data."""
     unknown: frozenset[Availability] = frozenset()
-    """The service availabilities, such as `ABSENT`, that the agent cannot confirm and templates must not rely on."""
+    """The service lookup results, such as "no instances" (`ABSENT`), that may be wrong and must not reach templates."""
     reason: str = ""
 
 
 def read_verdicts(answers: Iterable[StaleServices]) -> Verdicts | None:
-    """Return the most pessimistic freshness that these agent responses report. None for Serf and older agents."""
+    """Return how reliable the service data is, taking the worst of `answers`. None for Serf and older agents."""
     sent = [answer for answer in answers if answer.freshness]
     if not sent:
         return None
@@ -53,13 +53,16 @@ def guard_services(
     has_file: bool,
     last_usable: Collection[str] | None = None,
 ) -> ServiceMap:
-    """Return a mutable copy of `services` that raises `HeldError` for unknown services. Instances are shared.
+    """Return a copy of `services` that raises `HeldError` when a template uses a service whose state is uncertain.
 
-    If the destination does not exist yet (`has_file` is False), only a service that the template names and the agent
-    knows nothing about raises. This keeps one service that is down from preventing a load balancer from starting.
+    The lists are copied, so templates may modify them. The instance objects are not copied.
 
-    Postponing an update also keeps other services' dead hosts in the file. So a service does not raise if a partition
-    cannot be why it is down: it is drained, or not in `last_usable`, the usable services of the last current view.
+    `HeldError` also delays updates to every other service in the file. So it is not raised for services known to be
+    down: those that are drained or absent from `last_usable`. That argument lists the services that were up before the
+    agent's data became stale.
+
+    The first render (`has_file` is False) is more lenient, so that a load balancer can start while one service is down.
+    It is postponed only if the template names a service that the agent knows nothing about.
     """
     hides_absent = Availability.ABSENT in unknown
     if hides_absent and not services:
@@ -91,7 +94,7 @@ def _find_availability(instances: Iterable[ServiceNode]) -> Availability:
 
 
 class _GuardedMap(ServiceMap):
-    """Raises `HeldError` for the instances of an unknown service. Templates cannot see its private attributes."""
+    """A service map that raises `HeldError` when a template looks up a service whose state is unknown."""
 
     def __init__(
         self, services: Mapping[str, list[ServiceNode]], hidden: Collection[str], reason: str, *, hides_absent: bool
@@ -113,7 +116,10 @@ class _GuardedMap(ServiceMap):
 
 
 class _StrictMap(_GuardedMap):
-    """A `_GuardedMap` that also raises `HeldError` for `in` tests of unknown services, and for iteration."""
+    """A service map that postpones rendering, by raising `HeldError`, whenever a result could be wrong.
+
+    This covers all iteration, and lookups or `in` tests of services whose state is unknown.
+    """
 
     def __contains__(self, name: object) -> bool:
         self._require_known(name)
