@@ -1,22 +1,22 @@
 """Runs rolling deploys, a few nodes at a time, and makes new hosts catch up with the desired release.
 
 The nodes store all state; the command, or *driver*, stores none (docs/internals/protocol/rollouts.md). `driver` and
-`node` are pure state machines that exchange `messages`. `serfmp.client.rollouts` runs the driver's `steps`, and
-`worker` runs the node. Both use `cluster` and `texts`. Public types are in `planning`, `progress`, `kept` (the desired
+`node` are pure state machines that exchange `messages`. The driver's I/O is in `serfmp.client.rollouts`, and the node's
+is in `worker`. Both sides use `cluster` and `texts`. Public types are in `planning`, `progress`, `kept` (the desired
 release) and `releases`. `serfmp.sim.explorer` and `serfmp.sim.rollouts` run both sides under faults.
 
-A host is chosen by make_plan in `planning`, which selects and orders the targets; `driver.keep` adds those that join
-later. RolloutWindow._open_slots in `driver.window` then starts the next one. Without a command, a host chooses itself
-in `node.catch_up`. A host is kept from starting:
+make_plan in `planning` selects and orders the targets, and `driver.keep` adds those that join later.
+RolloutWindow._open_slots in `driver.window` starts each in turn. New hosts deploy to themselves in `node.catch_up`.
+A host does not begin its deploy in these cases:
 
-- By its node, at the claim or the start (`node.requests`). `driver.refusals` explains that or goes on.
-- By its node, while another run conflicts (OwnRuns.start in `node.runs`). `driver.deferrals` then waits.
-- By RolloutWindow._may_open, while the window is full or the view may be stale.
-- If it has the last passing instance: find_last_instance in `capacity` decides that for deploys, rollbacks and
-  catching up, at the start and throughout the drain.
+- If it rejects the driver's plan or start request (`node.requests`). `driver.refusals` handles the rejection.
+- While it is busy with a conflicting rollout (OwnRuns.start in `node.runs`). `driver.deferrals` retries it later.
+- While too many targets are running, or the cluster view may be stale (RolloutWindow._may_open).
+- If it has a service's last healthy instance. Deploys, rollbacks and automatic installs check this before and
+  throughout the drain (find_last_instance in `capacity`).
 
-A node's run goes from waiting through draining, running and checking to ok. Only running, waiting (withdrawn) and
-failed can follow draining. NEXT_STATES in `node.runs` lists all changes.
+A successful node goes through the states waiting, draining, running, checking and ok. A draining node can also fail, or
+return to waiting if its run is canceled. NEXT_STATES in `node.runs` lists all changes.
 
 Begin with `driver.procedures` for a whole rollout, and with `node.requests` for one node.
 """

@@ -1,4 +1,4 @@
-"""Says whether a host may be taken out of service: not while it has the last passing instance of a service."""
+"""Prevents a rollout from taking down the last passing instance of a service."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from serfmp.rollout.cluster import ClusterView
 
 
 def find_serving(view: ClusterView, service: str) -> set[str]:
-    """Return the hosts on which a service passes."""
+    """Return the hosts that have a healthy instance of `service`."""
     return {node for node, state in view.instances[service].items() if state is ServiceState.PASSING}
 
 
 def find_last_instance(
     view: ClusterView, host: str, services: Iterable[str], serves: Callable[[str, bool], bool] | None = None
 ) -> str:
-    """Return one of `services` that would lose its last passing instance without `host`; "" if none would.
+    """Return the first service in `services` that would have no healthy instance if `host` went down, or "".
 
-    If given, `serves(node, is_passing)` overrides the view on whether another host can serve requests. A service that
-    only `host` offers is exempt, because it could never be deployed otherwise.
+    A service that runs only on `host` is ignored, because protecting it would block every deploy. The optional
+    `serves(node, is_passing)` callback decides whether another host counts as healthy.
     """
     for service in services:
         instances = view.instances[service]

@@ -1,7 +1,8 @@
 """The members and their service instances, as the local agent sees them. Stale instances are ignored.
 
-A missing service (`serfmp.model.services.missing`) counts as a failing instance if it went missing during a run. After
-a successful run it may have been stopped on purpose, so it counts only where the reader has called `assume_crashes`.
+A service that disappeared during a deploy counts as failing (see `serfmp.model.services.missing`). A service that
+disappeared after a successful deploy may have been stopped on purpose. It counts as failing only if the caller has
+passed the members through `assume_crashes`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from serfmp.model.services.texts import describe_maintenance
 from serfmp.rollout.messages import RolloutPlan
 
 VIEW_AGE: Final = 1.5
-"""Maximum seconds between two reads of the member list by a driver, even if a read was slow."""
+"""Maximum seconds that the rollout command caches the member list."""
 
 
 class KnownMember(NamedTuple):
@@ -32,16 +33,19 @@ class KnownMember(NamedTuple):
     record: bytes = b""
     """The agent's copy of the member's record of services; empty if it has none."""
     crashed_after: str = ""
-    """A rollout name. Services that disappeared after a successful rollout with that name are treated as crashed."""
+    """The name of the rollout whose services count as crashed if they vanish after a successful deploy."""
 
 
 def assume_crashes(members: Iterable[KnownMember], name: str) -> list[KnownMember]:
-    """Return copies of the members in which missing services deployed by rollouts of `name` count as crashed."""
+    """Return copies of `members` that treat vanished services as crashed, not deliberately stopped.
+
+    This covers only services that vanished after a successful rollout called `name`.
+    """
     return [member._replace(crashed_after=name) for member in members]
 
 
 def as_seen_by(plan: RolloutPlan, members: Iterable[KnownMember]) -> list[KnownMember]:
-    """Apply `assume_crashes` to all members for a rollback, or to the targets for a -keep or -service rollout."""
+    """Return the members, counting vanished services as crashed on the hosts where `plan` expects them to run."""
     if plan.rollback:
         return assume_crashes(members, plan.task.name)
     targets = set(plan.targets) if plan.task.keep or plan.task.service else ()
@@ -54,14 +58,14 @@ def services_of(member: KnownMember) -> dict[str, ServiceState]:
 
 
 def _combine(states: list[ServiceState]) -> ServiceState:
-    """Return the state of a service on a node. It passes while any instance is usable, also with a warning."""
+    """Merge the states of a service's instances on one node. One passing or warning instance makes the service pass."""
     if any(state.is_usable for state in states):
         return ServiceState.PASSING
     return ServiceState.FAILING if ServiceState.FAILING in states else states[0]
 
 
 def _read_missing(member: KnownMember) -> dict[str, list[ServiceState]]:
-    """Return states for the expected services that a member lacks and that are not presumed stopped on purpose."""
+    """Map each presumably crashed service of `member` to its state: failing, draining or unreachable."""
     found = {}
     for one in read_missing(member.record):
         if one.since is Disappearance.IN_RUN or (
@@ -82,9 +86,10 @@ def _find_maintained(member: KnownMember, instances: list[Instance]) -> set[str]
 
 
 class ClusterView:
-    """A snapshot of the members. A non-empty `doubt` says why it may be stale, and how to fix that.
+    """A snapshot of the cluster's members and their services.
 
-    The instances of an absent member count as down if the member is in `recent`, or if `recent` is not known.
+    `doubt` is a warning that the snapshot may be stale, or "". `recent` names the members that recently failed or left.
+    If `recent` is passed, `instances` covers only those members and the live ones.
     """
 
     def __init__(self, members: Iterable[KnownMember], doubt: str = "", recent: Collection[str] | None = None) -> None:
@@ -107,7 +112,7 @@ class ClusterView:
                     self.instances[service][member.name] = state
 
     def services(self, node: str, only: str = "") -> dict[str, ServiceState]:
-        """Return the states of all services of a node, or of `only` one."""
+        """Return the state of each service on `node`. Pass a service name as `only` to omit the others."""
         return {name: _combine(found) for name, found in self._states.get(node, {}).items() if only in {"", name}}
 
     def is_down(self, node: str, only: str = "") -> bool:
@@ -137,6 +142,6 @@ class ClusterView:
         return not self.doubt and self.statuses.get(node) not in {"alive", "failed"}
 
     def find_absent(self, nodes: Iterable[str]) -> dict[str, str]:
-        """Return the status of each of these nodes that is not alive; empty if the view may be stale."""
+        """Find which `nodes` are not alive, and return their statuses. A possibly stale view reports none."""
         statuses = {} if self.doubt else {node: self.statuses.get(node, "left") for node in nodes}
         return {node: status for node, status in statuses.items() if status != "alive"}

@@ -1,10 +1,11 @@
-"""The *desired release* that a `-keep` rollout stores under its name, and reports on which hosts lack it.
+"""Defines the *desired release*: the version that hosts should run, as set by `serfmp rollout -keep`.
 
-The record is JSON in the key-value store, so it is replicated, survives restarts and is backed up like any value.
-`serfmp.rollout.node.catch_up` brings a host to it.
+Each release is stored as JSON in the replicated key-value store. `serfmp.rollout.node.catch_up` installs the release on
+outdated hosts.
 
-Clocks do not order runs and releases. Each release has a `serial` above that of the release before it, and each run
-stores the highest serial that its command or its node knew at its start (`StoredRun.follows`).
+Clocks can be wrong, so releases are ordered by an increasing `serial`. When a node starts a deploy, it records the
+highest serial known to the node or to the rollout command (`StoredRun.follows`). That shows which releases are older
+than the deploy.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ _PAYLOADS: Final = ("payload", "previous")
 
 
 class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
-    """What every matching host should run. The fields are those of the rollout. Times are in seconds."""
+    """The release that all hosts matching `nodes`, `tags` and `service` should run.
+
+    Most fields are copied from the rollout that deployed it. Times are in seconds.
+    """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_LIMIT)]
     payload: Annotated[bytes, Meta(max_length=PAYLOAD_LIMIT)]
@@ -65,23 +69,25 @@ class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
     drain: Seconds = 0.0
     gate: Seconds = 0.0
     soak: Seconds = 0.0
-    """Seconds for which each host's health checks must keep passing; 0 if the rollout used canaries."""
+    """Seconds for which a host must stay healthy after installing the release; 0 if the rollout used canaries."""
     skipped: tuple[str, ...] = ()
     unaided: tuple[str, ...] = ()
     """The targets that have the release but cannot report it: older agents, and those without `orchestration`."""
     given_up: tuple[str, ...] = ()
-    """The `skipped` hosts that were in the plan. Such a host that has no rollout history must have been rebuilt."""
+    """Hosts that the operator skipped mid-rollout. They install the release automatically only after being reimaged."""
     timeout: Annotated[float, Meta(gt=0, le=SECONDS_LIMIT)] = 600.0
     parallel: Annotated[int, Meta(ge=1)] = 1
     size: Annotated[int, Meta(ge=1)] = 1
     """The number of targets in the rollout that stored this release."""
     usual_time: Seconds = 0.0
-    """Seconds that the slowest successful host took, from drain through health gate. Only rollbacks use this field and
-    the three above."""
+    """Seconds that the slowest successful host took to deploy, including draining and health checks.
+
+    Rollbacks use this to detect stuck hosts. `timeout`, `parallel` and `size` are also stored only for rollbacks.
+    """
     rollback: bool = False
-    """Whether a rollback stored this release. If so, hosts whose application has crashed catch up too."""
+    """Whether a rollback stored this release. If so, even hosts whose application crashed install it automatically."""
     previous: Annotated[bytes, Meta(max_length=PAYLOAD_LIMIT)] = b""
-    """The most recent desired payload that differs from this one; empty if it is unknown."""
+    """The version that `payload` replaced; empty if unknown."""
     undoes_previous: bool = False
     """Whether `previous` was rolled back, and is therefore not a release to return to."""
 
@@ -98,7 +104,7 @@ class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_hotfix(self) -> bool:
-        """Whether the release selects nodes by literal name, so that its filter does not describe the fleet."""
+        """Whether the release targets individually named nodes, such as `web1`, rather than a whole fleet."""
         return any(re.fullmatch(r"[\w.|-]+", expression) for expression in self.nodes)
 
     def describe_previous(self) -> str:
@@ -115,7 +121,7 @@ class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
 @loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class KeptReport:
-    """A desired release, and each host's progress toward it."""
+    """Each host's progress in installing the release that it should run."""
 
     release: KeptRelease
     hosts: Mapping[str, Standing]
@@ -123,7 +129,7 @@ class KeptReport:
     doubt: str = ""
     """Why the list of hosts may be incomplete."""
     last_runs: Mapping[str, LastRun] = field(default_factory=dict)
-    """The last run of this name on each host that reports one. Agents up to version 0.6.0 do not."""
+    """Each host's latest run of the deploy handler. Agents up to version 0.6.0 report none."""
     idle: frozenset[str] = frozenset()
     """The hosts that get no requests, because the release's services are drained or failing there."""
 
@@ -134,12 +140,12 @@ class KeptReport:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all hosts have the release, except those that an operator has skipped or given a later one."""
+        """Whether every host is known to be up to date. Hosts that were skipped or ran a later rollout are ignored."""
         return not self.doubt and not any(one.is_behind for one in self.hosts.values())
 
 
 def key_of(name: str) -> str:
-    """Return the key under which the desired release of `name` is stored. A name that is not a valid key is hashed."""
+    """Return the key that stores the release for a rollout name, such as `deploy`. Unsuitable names are hashed."""
     if re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.:@-]*", name):
         return RELEASES_PREFIX + name
     return f"{RELEASES_PREFIX}+{hashlib.sha256(name.encode(errors='surrogateescape')).hexdigest()[:32]}"
@@ -153,7 +159,7 @@ def encode_release(release: KeptRelease) -> bytes:
 
 
 def read_releases(entries: Iterable[ValueEntry]) -> tuple[dict[str, KeptRelease], list[str]]:
-    """Return the releases among these values by name, and a problem for each value that cannot be read."""
+    """Decode the desired releases in `entries`. Return ({name: release}, warnings about invalid entries)."""
     releases, problems = {}, []
     for entry in entries:
         if entry.value is None or not entry.key.startswith(RELEASES_PREFIX):

@@ -1,10 +1,10 @@
-"""The plan of a rollout, and the messages between its driver and the nodes (docs/internals/protocol/rollouts.md).
+"""Defines rollout plans and the rollout protocol's messages (docs/internals/protocol/rollouts.md).
 
 A request is the payload of a query named `QUERY`, and a `Reply` is its response. Both are MessagePack arrays. Readers
 ignore further items at the end, so a later version can add fields. Every request can be repeated.
 
-A *tagged* node has `orchestration`, and stores its own run. Other nodes, such as Serf agents, are *untagged*: a
-tagged node, the *keeper*, stores a *mark* for each of them.
+Nodes with the `orchestration` setting store their own deploy status. The rest, such as Serf agents, are called
+*untagged*. Another node, the *keeper*, stores their statuses, which are called *marks*.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ QUERY: Final = ROLLOUT_QUERY
 ID_PATTERN: Final = r"\A[0-9a-f]{8}\Z"
 
 NAME_LIMIT: Final = 64
-"""Maximum bytes of the name of a rollout's query."""
+"""Maximum length of a rollout name, in bytes."""
 
 PAYLOAD_LIMIT: Final[Annotated[int, Bound("the rollout is refused")]] = 512
 """Maximum bytes of the payload of a rollout."""
@@ -41,7 +41,7 @@ UNTAGGED_LIMIT: Final[Annotated[int, Bound("the rollout is refused")]] = 256
 """Maximum number of nodes without `orchestration` in a rollout. All their statuses must fit into one response."""
 
 PART_SIZE: Final = 600
-"""Bytes of a compressed plan in one query. A query has 1024 bytes, with the names of its sender and its filters."""
+"""Bytes of a compressed plan sent per query. The 1024-byte query limit must also cover the sender name and filters."""
 
 PARTS_LIMIT: Final[Annotated[int, Bound("the rollout is refused")]] = 64
 """Maximum number of queries that carry the plan of a rollout."""
@@ -50,13 +50,13 @@ PLAN_LIMIT: Final = 1024 * 1024
 """Maximum bytes of a plan after decompression."""
 
 OUTPUT_LIMIT: Final[Annotated[int, Bound("the beginning is dropped")]] = 32 * 1024
-"""Maximum bytes of output that a node keeps of its run in a rollout."""
+"""Maximum bytes of handler output that a node stores for each rollout."""
 
 DETAIL_LIMIT: Final = 160
 """Maximum bytes of `NodeStatus.detail`."""
 
 SECONDS_LIMIT: Final = 7 * 24 * 3600.0
-"""Maximum timeout, drain time and health gate time, in seconds."""
+"""The largest value, in seconds, accepted for `-timeout`, `-drain`, `-gate` and `-soak`."""
 
 LONG_POLL: Final = 2.0
 """Maximum seconds that a node delays a response while waiting for its run or a disk write to finish."""
@@ -65,14 +65,20 @@ QUERY_TIME: Final = 4.0
 """Timeout of a request in seconds."""
 
 MARK_GRACE: Final = 10.0
-"""Extra seconds, after the handler or health gate timeout, before an unreported target without orchestration is
-recorded as `unknown`."""
+"""Extra seconds, beyond `-timeout` or `-gate`, for the rollout command to report a target's result.
+
+After that, the target's state becomes `unknown`. This applies only to targets with orchestration disabled, which cannot
+record their own results.
+"""
 
 DRIVER_TIMEOUT: Final = 4.0
-"""Seconds after a driver's last request for which a node reports that the rollout has an active driver."""
+"""Seconds of silence after which a node assumes that the rollout command has exited."""
 
 LEVEL: Final = 4
-"""This version's protocol level. Level 0 ignores `service`, `kill`, `probe`, `driver_timeout` and `verdict`."""
+"""The version of the rollout protocol that this code implements.
+
+Agents at version 0 ignore the message fields `service`, `kill`, `probe`, `driver_timeout` and `verdict`.
+"""
 
 GATE_SOAK_LEVEL: Final = 2
 CATCH_UP_LEVEL: Final = 3
@@ -85,7 +91,7 @@ HOST_LIMIT: Final[Annotated[int, Bound("the rest is left out")]] = 64
 """Maximum characters of the hostname recorded for a rollout's author."""
 
 ANCESTORS_LIMIT: Final[Annotated[int, Bound("the more distant ones are left out")]] = 16
-"""Maximum number of ancestor processes searched for the handler that started a nested rollout."""
+"""Maximum number of ancestor processes checked to detect that one rollout's handler launched another rollout."""
 
 ENTRIES_LIMIT: Final[
     Annotated[int, Bound("the oldest ended one of the busiest name is forgotten", memory="it * 128 * 1024")]
@@ -93,15 +99,21 @@ ENTRIES_LIMIT: Final[
 """Maximum number of rollouts that a node remembers."""
 
 UNUSED_KEPT: Final = 16
-"""Once a full store has more than this many ended rollouts that the node never ran, it evicts those first."""
+"""Maximum number of unused records that a node keeps when its rollout history is full.
+
+A record is unused if the rollout ended without running here. Unused records beyond this number are evicted first.
+"""
 
 VERDICT_OK: Final = "ok"
 
 VERDICT_ABORTED: Final = "it was aborted or replaced"
-"""The stored result of an aborted rollout. A result from a driver that finished the rollout takes precedence."""
+"""The result that nodes store for an aborted rollout.
+
+Reports ignore it if another node recorded that the rollout ran to completion.
+"""
 
 NO_HANDLER: Final = "has no handler"
-"""Prefix of the error from a node that lacks the handler. Drivers match the text, as older nodes send nothing else."""
+"""Prefix of the error from a node that lacks the handler. Do not reword it: older nodes send no error code to match."""
 
 RELAPSE: Final = "failed after passing its health gate"
 """The prefix of `NodeStatus.detail` for a node that became unhealthy after it was `ok`."""
@@ -124,20 +136,20 @@ class RunState(StrEnum):
 
     WAITING = "waiting"
     STARTING = "starting"
-    """The driver has asked the node to start, and has no response yet. Only in reports."""
+    """The node was asked to start, and has not responded yet. Reports show this state, but nodes never store it."""
     DRAINING = "draining"
     RUNNING = "running"
     CHECKING = "checking"
-    """The handler has ended, and the node waits for its health checks or its reboot."""
+    """The handler has exited. The node is waiting for its health checks to pass or, with `-reboot`, for the reboot."""
     OK = "ok"
     FAILED = "failed"
     UNHEALTHY = "unhealthy"
     INTERRUPTED = "interrupted"
     """The worker, the agent or the host stopped during the run, or the run was aborted."""
     UNKNOWN = "unknown"
-    """The node does not respond, or has vanished during its run. It may have run, or still run."""
+    """The node is not responding or vanished mid-run. Its handler may have run, or may still be running."""
     SKIPPED = "skipped"
-    """The rollout continues without the node, or ended before the node's turn. Only in reports."""
+    """The rollout continued or ended without this node. Nodes never store this state."""
 
 
 ACTIVE: Final = frozenset({RunState.DRAINING, RunState.RUNNING, RunState.CHECKING})
@@ -150,7 +162,7 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
 
     id: RolloutId
     name: Annotated[str, Meta(min_length=1, max_length=NAME_LIMIT)]
-    """The node runs its handler for `query:NAME`."""
+    """The rollout's name, such as `deploy`. Each node runs its `query:NAME` handler."""
     payload: Annotated[bytes, Meta(max_length=PAYLOAD_LIMIT)]
     timeout: Seconds
     drain: Seconds
@@ -158,70 +170,80 @@ class RolloutTask(msgspec.Struct, frozen=True, array_like=True):
     gate: Seconds
     """Time allowed for the health checks to pass after the handler exits; 0 disables the health gate."""
     reboot: bool
-    """Whether the handler stops the agent. Also set with `restart`, so that the oldest agents (protocol level 0) resume
-    the health gate after restarting."""
+    """Whether the handler is expected to reboot the host or restart the agent."""
     created: Epoch
-    """Seconds since the epoch, on the clock of the first driver."""
+    """Unix time at which the rollout was created, by the clock of the host that started it."""
     origin: str
     """The node through whose agent the rollout was created."""
     size: Count
-    """Number of targets, not counting the newcomers that are added with `keep`."""
+    """The initial number of targets, excluding hosts that join mid-rollout."""
     service: ServiceName = ""
     """The only service that is drained and checked; empty for all services."""
     restart: bool = False
-    """Whether an agent restart satisfies `reboot`, without a reboot of the host."""
+    """Whether only the agent restarts, not the host.
+
+    Set `reboot` too, because the oldest agents ignore `restart`.
+    """
     soak: Seconds = 0.0
-    """Seconds for which the canaries must stay healthy. Without canaries, it applies to each node's health gate."""
+    """Seconds that the canaries must stay healthy after deploying. Without canaries, every node must do so."""
     pause: bool = False
-    """Whether the driver pauses after the canaries until an operator resumes the rollout."""
+    """Whether the rollout pauses after deploying to the canaries, until an operator resumes it."""
     canary: Count = 0
     """Number of canaries. Copied from `RolloutPlan`, because rollout listings contain tasks but no plans."""
     user: Annotated[str, Meta(max_length=USER_LIMIT)] = ""
     host: Annotated[str, Meta(max_length=HOST_LIMIT)] = ""
-    """User and host that started the rollout, as reported by the command; empty if it did not report them."""
+    """`user` and `host` say who started the rollout, as reported by the command. They are empty if unknown."""
     may_lack_others: bool = False
-    """Whether the canary stage may reach the last target, so that no ordinary targets follow it."""
+    """Whether every healthy target may be needed as a canary."""
     keep: bool = False
-    """Whether hosts that join mid-rollout become targets, and a success stores the desired release (`-keep`)."""
+    """Whether `-keep` was given, so that hosts that join during or after the rollout also get the release."""
     follows: Serial = 0
-    """The serial number of the desired release known to the command that began this rollout; 0 if none."""
+    """The serial number of the release that hosts were meant to run when this rollout began, or 0."""
     catches_up: str = ""
-    """For a run that a node started automatically to catch up: the ID of the desired release."""
+    """The ID of the missed rollout that a node is catching up with. Empty in ordinary rollouts."""
     parent: str = ""
-    """The ID of the rollout whose handler started this one, and may be waiting for it."""
+    """For a nested rollout, the ID of the outer rollout whose handler launched it."""
     ancestors: Annotated[tuple[int, ...], Meta(max_length=ANCESTORS_LIMIT)] = ()
-    """The pids of the command that began this rollout and of its ancestors. They identify a parent rollout's handler on
-    `origin` if the parent's ID was not passed down, as in a task or under sudo."""
+    """The PIDs of the rollout command and its ancestors.
+
+    They reveal that another rollout's handler launched the command, even if sudo cleared the environment.
+    """
     rollback: bool = False
     """Whether this is a rollback. Copied from `RolloutPlan`, because rollout listings contain tasks but no plans."""
 
     def covers(self, service: str) -> bool:
-        """Return whether the rollout's drain and health gate apply to a service."""
+        """Return whether `service` is among the services that this rollout drains and health-checks."""
         return self.service in {"", service}
 
     @property
     def gate_soak(self) -> float:
-        """Seconds for which a node's checks must pass continuously to clear its health gate; 0 with canaries."""
+        """Seconds that every node must stay healthy after deploying. Applies only to rollouts without canaries."""
         return 0.0 if self.canary else self.soak
 
     @property
     def installs_release(self) -> bool:
-        """Whether the task may be a deploy: it has a payload, and neither -reboot nor -restart."""
+        """Whether the task appears to install a release.
+
+        A payload is assumed to be a version, unless the task is a reboot or restart.
+        """
         return bool(self.payload) and not self.reboot
 
     @property
     def is_deploy(self) -> bool:
-        """Whether the task's flags identify it as a deploy, as opposed to a backup or migration with a payload."""
+        """Whether the task looks like a deploy rather than, say, a backup."""
         return self.installs_release and bool(self.keep or self.service or self.drain or self.canary)
 
     @property
     def is_plain(self) -> bool:
-        """Whether the task only runs a command, with no service, drain or health gate."""
+        """Whether the task only runs a command, ignoring services and their health."""
         return not (self.service or self.drain or self.gate)
 
     @property
     def needs_verdict(self) -> bool:
-        """Whether only the driver can declare success, because canary observation or `-keep` follows the last run."""
+        """Whether the rollout command must still confirm success after every target has succeeded.
+
+        A canary may yet turn unhealthy, or storing the release for new hosts may fail.
+        """
         return self.keep or (bool(self.soak and self.canary) and (self.canary == self.size or self.may_lack_others))
 
     @property
@@ -235,15 +257,15 @@ class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
 
     task: RolloutTask
     targets: Annotated[tuple[str, ...], Meta(min_length=1, max_length=TARGETS_LIMIT)]
-    """Node names, in the order in which the nodes start."""
+    """The names of the target nodes, in deploy order."""
     untagged: Annotated[tuple[str, ...], Meta(max_length=UNTAGGED_LIMIT)]
     keeper: str
-    """The node that stores the status of targets without orchestration; empty if none is needed or available."""
+    """The node that stores statuses on behalf of targets that have orchestration disabled. Empty if there is none."""
     parallel: Annotated[int, Meta(ge=1)]
     canary: Count
     max_failures: Count
     nodes: tuple[str, ...] = ()
-    """The -node patterns that selected the targets. With `tags`, they also select members that join later."""
+    """The -node patterns that selected the targets. Members that join later must match both these and `tags`."""
     tags: dict[str, str] = {}
     left_out: tuple[str, ...] = ()
     """Matching members that the operator excluded."""
@@ -252,19 +274,28 @@ class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
     force: bool = False
     """Whether to run on a node even if it has the last passing instance of a service."""
     services: tuple[str, ...] = ()
-    """The services that a canary must serve if it has them: those covered by the rollout and passing on any target."""
+    """The deployed services that were healthy on some target when the plan was made.
+
+    A host cannot be a canary while any of these services is down there.
+    """
     first_canary: Count = 0
-    """Index of the first target fit to be a canary. An earlier target becomes one if the release repairs it."""
+    """Index of the first target that is healthy enough to be a canary.
+
+    Earlier targets qualify only if the deploy repairs them.
+    """
     rollback: bool = False
     """Whether this rollout is a rollback, with the rules in `serfmp.rollout.driver.rollback`."""
     usual_time: Seconds = 0.0
-    """For a rollback: seconds that the slowest host took to deploy the desired release; 0 if unknown."""
+    """Seconds that the slowest successful host took in the last `-keep` deploy, or 0.
+
+    A rollback uses this to detect stuck hosts.
+    """
     left_alone: tuple[str, ...] = ()
-    """The members that were left out only because `RolloutTask.service` is missing on them."""
+    """The members excluded from the rollout only because the deployed service has vanished from them."""
 
     @property
     def spares_last_instance(self) -> bool:
-        """Whether a target with the last passing instance of a service is kept from starting, unless forced."""
+        """Whether the rollout refuses, unless forced, to deploy to a service's last passing instance."""
         return bool(self.task.drain or self.task.service or self.rollback)
 
     def is_named(self, node: str) -> bool:
@@ -272,17 +303,20 @@ class RolloutPlan(msgspec.Struct, frozen=True, array_like=True):
         return any(node in expression.split("|") for expression in self.nodes)
 
     def following(self, serial: int) -> RolloutPlan:
-        """Return a copy that counts as newer than the desired release `serial`, which late joiners may not know yet."""
+        """Return a copy of the plan that supersedes stored release number `serial`.
+
+        This keeps nodes from reverting to that release.
+        """
         return replace(self, task=replace(self.task, follows=max(serial, self.task.follows)))
 
     def extended(self, newcomers: Sequence[str]) -> RolloutPlan:
-        """Return a copy of the plan with these targets appended. They must have orchestration."""
+        """Return a copy of the plan with `newcomers` added as targets. They need the `orchestration` setting."""
         absent = {node: status for node, status in self.absent.items() if node not in newcomers}
         return replace(self, targets=tuple(dict.fromkeys([*self.targets, *newcomers])), absent=absent)
 
     @property
     def participants(self) -> tuple[str, ...]:
-        """The nodes that store the plan: the targets with orchestration, and `keeper`."""
+        """The nodes that store the plan: `keeper`, and all targets with orchestration enabled."""
         untagged = {*self.untagged, self.keeper}
         return (*filter(None, [self.keeper]), *(name for name in self.targets if name not in untagged))
 
@@ -298,13 +332,13 @@ class NodeStatus(msgspec.Struct, frozen=True, array_like=True):
     started: Epoch = 0.0
     """When the node's run started, in seconds since the epoch; 0 if it has not."""
     seconds: Epoch = 0.0
-    """Duration of the run, or its elapsed time if it is still in progress."""
+    """Seconds from `started` until the run ended or, if it is in progress, until this status was recorded."""
     detail: Annotated[str, Meta(max_length=DETAIL_LIMIT)] = ""
     """Why the node has failed, and the last line of its output."""
     verified: tuple[str, ...] = ()
-    """The services that passed the health gate."""
+    """The services whose health checks passed after the handler ran."""
     excused: tuple[str, ...] = ()
-    """The already failing services that the health gate ignored."""
+    """The services whose health was ignored because they were failing before the deploy."""
 
 
 class Pause(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -314,16 +348,16 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Index of the first target after the canaries."""
     succeeded: Count
     failed: Count
-    """How many targets had failed and been skipped at the pause. `succeeded` counts those that were `ok`."""
+    """The number of failed targets when the rollout paused. `succeeded` counts the `ok` targets at that time."""
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """The status of a target without orchestration, which another node stores on its behalf."""
+    """A status that one node stores on behalf of a target that lacks rollout support, such as a Serf agent."""
 
     position: Count
-    """Index in `RolloutPlan.targets`."""
+    """The target's index in `RolloutPlan.targets`."""
     token: int
-    """The random number of the driver that may send the query to this target."""
+    """The random ID of the only rollout command allowed to deploy to this target."""
     status: NodeStatus
 
 
@@ -351,28 +385,34 @@ class StartRun(msgspec.Struct, frozen=True, array_like=True, tag="start"):
     id: RolloutId
     driver_timeout: Seconds = 0.0
     kill: bool = False
-    """Whether to terminate the handler of a running catch-up attempt instead of waiting for it."""
+    """Whether to terminate an install that the node started automatically, instead of waiting for it to finish."""
 
 
 class ShowRun(msgspec.Struct, frozen=True, array_like=True, tag="show"):
-    """Request for a node's status in a rollout. Some options also change the node's state."""
+    """Request for a node's status in a rollout.
+
+    Optional fields add side effects: recording that the rollout has paused, or draining or undraining the node.
+    """
 
     id: RolloutId
     detail: Detail = Detail.NONE
     driver_timeout: Seconds | None = None
-    """Set by a driver: seconds for which the node should consider the driver active."""
+    """Seconds for which the node should assume that the rollout command is still running. None changes nothing."""
     probe: Annotated[str, Meta(max_length=NAME_LIMIT)] = ""
-    """A rollout name to test for a dry run. The node refuses if it lacks that handler or the name is in use."""
+    """In a dry run, the rollout name to check. The node returns an error if the name is taken or has no handler."""
     withdraw: bool = False
-    """Whether a node that is still draining should cancel its drain and return to `waiting`."""
+    """Whether to cancel the node's deploy if it is still waiting for traffic to drain.
+
+    The node returns to `waiting`, and can be started again.
+    """
     pause: Pause | None = None
-    """Where the driver paused the rollout, if it did, for the node to store."""
+    """If set, tells the node that the rollout has paused, and where."""
     drain: bool = False
-    """Whether to drain the node again if it turned unhealthy after passing its health gate."""
+    """Whether to take the node out of service if it turned unhealthy after deploying."""
 
 
 class History(IntEnum):
-    """Which entries `ListRuns` asks for. A whole history does not fit into a packet, and costs a TCP connection."""
+    """Selects which rollouts `ListRuns` returns. The full list is too large for UDP, and needs TCP."""
 
     ALL = 0
     LATEST = 1
@@ -382,35 +422,34 @@ class History(IntEnum):
 
 
 class ListRuns(msgspec.Struct, frozen=True, array_like=True, tag="list"):
-    """Request for the rollouts that a node remembers, and its progress toward each desired release."""
+    """Asks a node to list its rollouts and report whether its releases are up to date."""
 
     name: Annotated[str, Meta(max_length=NAME_LIMIT)] = ""
-    """If set, list only rollouts with this name, and treat `History.ALL` as `History.OPEN`."""
+    """If set, list only rollouts with this name. Even `History.ALL` then returns only unfinished ones."""
     wants_last_runs: bool = False
     history: History = History.ALL
-    """Which rollouts to list. Agents up to version 0.6.0 ignore this field and `ids`, and may return others."""
+    """Which rollouts to list. Agents up to version 0.6.0 ignore this field and `ids`."""
     ids: tuple[RolloutId, ...] = ()
     """IDs of additional rollouts to include in the response."""
 
 
 class EndRun(msgspec.Struct, frozen=True, array_like=True, tag="end"):
-    """Request to end a rollout on a node.
+    """Asks a node to end a rollout and cancel its remaining steps.
 
-    The node starts nothing more, cancels a pending drain or health gate, and frees the rollout name once its run is
-    over.
+    Once any running handler has exited, the node accepts new rollouts of the same name.
     """
 
     id: RolloutId
     kill: bool = False
     """Whether to terminate a running handler."""
     verdict: Annotated[str, Meta(max_length=DETAIL_LIMIT)] = ""
-    """The rollout result to store: `VERDICT_OK`, `VERDICT_ABORTED`, a failure that only the driver saw, or ""."""
+    """The final result to store, if any: `VERDICT_OK`, `VERDICT_ABORTED` or a failure message."""
 
 
 class MarkRun(msgspec.Struct, frozen=True, array_like=True, tag="mark"):
-    """Request to store the status of a target without orchestration, unless another driver owns that target.
+    """Asks a node to store a status on behalf of a target that has orchestration disabled.
 
-    The response contains the stored status.
+    The request is ignored if another rollout command reserved the target. The response contains the stored status.
     """
 
     id: RolloutId
@@ -434,23 +473,23 @@ class RunEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HostState(StrEnum):
-    """Whether a host has a desired release."""
+    """Whether a host has installed the release that it should run."""
 
     CURRENT = "current"
     WAITING = "waiting"
     RUNNING = "running"
     FAILED = "failed"
-    """The host's last attempt failed, and will be retried."""
+    """The host failed to install the release, and will retry."""
     LATER = "later"
-    """The host ran a later rollout, and is left alone."""
+    """The host does not install the release, because a later deploy superseded it there."""
     SKIPPED = "skipped"
     UNABLE = "unable"
-    """The host lacks the handler, or its agent cannot catch up."""
+    """The host cannot install the release automatically, because it lacks the handler or its agent lacks support."""
     UNKNOWN = "unknown"
 
 
 class Place(IntEnum):
-    """A serving host's stage in queuing for its turn to install a desired release (`node.catch_up`)."""
+    """A host's state in the install queue. Outdated hosts that are handling traffic update one at a time."""
 
     NONE = 0
     QUEUED = 1
@@ -462,69 +501,71 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
 
     name: str
     release: str
-    """The ID of the rollout that has stored the release."""
+    """The ID of the rollout that originally deployed the release."""
     state: HostState
     detail: str = ""
-    """Why the host lacks the release, as a phrase that follows its name."""
+    """Why the host lacks the release, as a phrase such as "was excluded with -skip"."""
     run: str = ""
     """The ID of the run to which `detail` refers, if there is one."""
     place: Place = Place.NONE
 
     @property
     def is_behind(self) -> bool:
-        """Whether the host lacks the release, although no operator skipped it or gave it a later one."""
+        """Whether the host still needs the release. Hosts that were skipped or ran a newer rollout do not."""
         return self.state not in {HostState.CURRENT, HostState.LATER, HostState.SKIPPED}
 
 
 class LastRun(msgspec.Struct, frozen=True, array_like=True):
-    """A node's latest run of a rollout name that got as far as the handler. It may be a catch-up attempt."""
+    """A summary of a node's latest run of one rollout handler, whether started by an operator or automatically."""
 
     name: str
     id: RolloutId
     payload: bytes
     state: RunState
     is_rejected: bool = False
-    """Whether it is a deploy that has failed on this node, or was aborted."""
+    """Whether the run was a deploy that failed on this node or was aborted."""
     previous: bytes = b""
-    """The most recent different payload that the node ran successfully, in a rollout that was not aborted. Empty if
-    there is none, if it was rolled back, or if `ListRuns.name` was not set."""
+    """The version that the node last deployed successfully before it got `payload`, ignoring aborted rollouts.
+
+    Empty if there is no such version, if that version was rolled back, or if `ListRuns.name` was not set.
+    """
     fallback: bytes = b""
     has_worked: bool = False
     """Unused, like `fallback`: only agents of version 0.9.0 set these fields."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
-    """The response to any request. Its states are those on the node's disk."""
+    """A node's response to a rollout request. It reports only states that are already saved to disk."""
 
     error: str = ""
-    """Why the node refuses the request, as a phrase that follows its name."""
+    """Why the node rejected the request, as a phrase such as "is stopping". Empty on success."""
     has_plan: bool = False
     is_ended: bool = False
     status: NodeStatus | None = None
     """The status of the node's own run; None unless the node is a target."""
     marks: tuple[Mark, ...] = ()
     data: bytes = b""
-    """The compressed plan or the output, if the request asks for it."""
+    """The data requested with `ShowRun.detail`: handler output, or the compressed plan."""
     entries: tuple[RunEntry, ...] = ()
     is_pending: bool = False
-    """Whether the request still waits for the disk. The driver repeats it to learn the result."""
+    """Whether the node is still writing the change to disk. The sender must repeat the request to learn the result."""
     level: int = 0
     is_driven: bool = False
-    """Whether a driver has contacted the node recently enough to count as active."""
+    """Whether a command is actively polling the node for this rollout."""
     verdict: str = ""
     relapse: str = ""
-    """Why a node that is `ok` is not healthy at this moment."""
+    """Why the node has turned unhealthy since its successful deploy; empty if it has not."""
     disk_error: str = ""
     """Why the next state of the run cannot be stored, as a phrase that follows the node's name."""
     ended: tuple[str, ...] = ()
-    """For `ListRuns`: the IDs of rollouts that ended on the node before their plans arrived."""
+    """For `ListRuns`: the IDs of rollouts that the node was told to end, but whose plans it never received."""
     pause: Pause | None = None
     standings: tuple[Standing, ...] = ()
-    """For `ListRuns`: the node's progress toward each desired release that applies to it."""
+    """For `ListRuns`: the node's progress in installing each release that it should run."""
     delay: str = ""
     """Why a node that was asked to start is still waiting, as a phrase that follows its name."""
     has_conflict: bool = False
-    """Whether a rollout with another name keeps the node from starting, or took it out of service after its run."""
+    """Whether a rollout with a different name is blocking this node's deploy, or has taken the node out of service."""
     last_runs: tuple[LastRun, ...] = ()
     """For `ListRuns` with `wants_last_runs`: the node's latest run per rollout name."""
 
@@ -540,7 +581,7 @@ def encode(value: msgspec.Struct) -> bytes:
 
 
 def decode(data: bytes, kind: type[T]) -> T:
-    """Return the value that `encode` has encoded. Raise `RemoteError`."""
+    """Decode a MessagePack message as type `kind`. Raise `RemoteError` if it is malformed."""
     try:
         return msgspec.convert(msgpack.unpackb(data, unicode_errors="surrogateescape"), kind, builtin_types=(bytes,))
     except (ValueError, msgspec.ValidationError, msgpack.UnpackException) as error:
@@ -548,7 +589,7 @@ def decode(data: bytes, kind: type[T]) -> T:
 
 
 def decode_request(data: bytes) -> RunRequest:
-    """Return the request in the payload of a query. Raise `RemoteError`."""
+    """Decode a query payload into a request. Raise `RemoteError` if it is malformed."""
     return decode(b"\x91" + data, _Envelope).request  # an array of one item, because `decode` takes no union
 
 
@@ -558,7 +599,7 @@ def pack_plan(plan: RolloutPlan) -> bytes:
 
 
 def unpack_plan(data: bytes) -> RolloutPlan:
-    """Return the plan that `pack_plan` has compressed. Raise `RemoteError`."""
+    """Decompress and decode a plan. Raise `RemoteError` if it is malformed or too large."""
     reader = zlib.decompressobj()
     try:
         content = reader.decompress(data, PLAN_LIMIT)
@@ -576,7 +617,7 @@ def claims(rollout: str, packed: bytes) -> list[ClaimRun]:
 
 
 def describe_end(reason: str, output: bytes = b"") -> str:
-    """Return `NodeStatus.detail` for a run: why it has failed, if it has, and the last line of its output."""
+    """Join `reason` and the last line of `output`, truncated to fit `NodeStatus.detail`."""
     line = output.rstrip().rpartition(b"\n")[2].strip()
     text = b": ".join(filter(None, [reason.encode(errors="replace"), line])).decode(errors="replace").encode()
     return text.decode() if len(text) <= DETAIL_LIMIT else text[: DETAIL_LIMIT - 3].decode(errors="ignore") + "…"

@@ -44,7 +44,7 @@ GUESS: Final = "Only with expected_services can a rollout tell a crash from a de
 @loads_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutOptions:
-    """The options of a new rollout, as the flags of `serfmp rollout`. Times are in seconds."""
+    """Options for a new rollout. They mirror the flags of `serfmp rollout`. Times are in seconds."""
 
     nodes: Sequence[str] = ()
     """RE2 expressions, one of which must match the whole node name."""
@@ -80,10 +80,10 @@ def make_plan(
     parent: str = "",
     ancestors: Sequence[int] = (),
 ) -> RolloutPlan:
-    """Return the rollout plan for the matching members. `author` is the command's (user, host). Raise `UserError`.
+    """Select and order a rollout's targets. Raise `UserError` if the options are invalid or no live member matches.
 
     Targets with a service down come first, then possible canaries; ties are sorted by name. With -reboot or -restart,
-    `origin`, the command's own node, comes last unless it has a service down, so that the command can report failures.
+    a healthy `origin` (the command's own node) goes last, to keep the command alive. `author` is a (user, host) pair.
     """
     _validate_options(name, payload, options)
     options = replace(options, service=options.service.lower())
@@ -192,7 +192,11 @@ def fits(plan: RolloutPlan) -> bool:
 
 
 def find_warnings(plan: RolloutPlan) -> list[str]:
-    """Return warnings about targets without orchestration, and about hosts left out because the service is missing."""
+    """Return the warnings to show for a new plan.
+
+    They cover targets with orchestration disabled, and hosts excluded because the `-service` application is not running
+    there.
+    """
     task, warnings = plan.task, []
     if plan.left_alone:
         flags, usual = [f"-node={node}" for node in plan.left_alone], RolloutOptions()
@@ -215,7 +219,10 @@ def find_warnings(plan: RolloutPlan) -> list[str]:
 
 
 def find_guesses(plan: RolloutPlan, members: Iterable[KnownMember]) -> list[str]:
-    """Return a warning if services on the targets are assumed to have crashed only because they were once deployed."""
+    """Return a warning if the plan assumes that a missing service has crashed.
+
+    The assumption rests only on past deploys, so the service may really have been stopped on purpose.
+    """
     task, targets = plan.task, set(plan.targets)
     guessed = {
         (member.name, missing.name)
@@ -230,7 +237,7 @@ def find_guesses(plan: RolloutPlan, members: Iterable[KnownMember]) -> list[str]
 
 
 def check_skip(skip: Iterable[str], members: Sequence[KnownMember]) -> list[str]:
-    """Return warnings for -skip names that are not members. Raise `UserError` if one seems to mean live members."""
+    """Return warnings for unknown -skip names. Raise `UserError` for a near miss of a live member, such as `WEB1`."""
     known, warnings = [member.name for member in members], []
     for name in sorted(set(skip).difference(known)):
         similar = _compile("skip", rf"(?i)(?:{name.replace(',', '|')})(\..*)?")
@@ -251,7 +258,7 @@ def find_newcomers(plan: RolloutPlan, members: Iterable[KnownMember]) -> tuple[s
 
 
 def tagged_members(members: Iterable[KnownMember]) -> list[str]:
-    """Return the names of the live members with `orchestration`."""
+    """Return the names of the live members that have orchestration enabled."""
     return sorted(member.name for member in members if member.status == "alive" and has_orchestration(member.tags))
 
 

@@ -15,7 +15,7 @@ class RolloutStatus(StrEnum):
     """The state of a rollout, as all commands and the web UI show it."""
 
     RUNNING = "running"
-    """A command is driving the rollout, or a target is busy."""
+    """A command is running the rollout, or a target is still deploying."""
     PAUSED = "paused"
     """The canaries are `ok`, and the rollout is waiting for an operator to resume it."""
     STOPPED = "stopped"
@@ -34,7 +34,10 @@ def find_status(
     is_ok: bool | None,
     pause: Pause | None = None,
 ) -> RolloutStatus:
-    """Return a rollout's state. `is_ok` is its stored final result, if any, which holds even if targets are gone."""
+    """Derive a rollout's overall status from the number of targets in each state.
+
+    `is_ok` is the stored final result, if any. It overrides `counts`, which omits targets that have left.
+    """
     succeeded = counts.get(RunState.OK, 0)
     if (is_driven and not is_ended) or not ACTIVE.isdisjoint(counts):
         return RolloutStatus.RUNNING
@@ -48,7 +51,7 @@ def find_status(
 
 
 class RolloutOutcome(StrEnum):
-    """The result of a command, from which its exit code follows."""
+    """The result that determines a rollout command's exit code."""
 
     OK = "ok"
     """All targets are `ok`, except those that were skipped or absent."""
@@ -56,7 +59,7 @@ class RolloutOutcome(StrEnum):
     UNFINISHED = "unfinished"
     """No target has failed, but the rollout has not finished."""
     REFUSED = "refused"
-    """The command started nothing: a node was not ready, or starting one risked an outage."""
+    """This command started no deploy, because a node was not ready or deploying risked an outage."""
     INTERRUPTED = "interrupted"
     """The command was interrupted by the operator, or lost its connection to the agent."""
 
@@ -67,7 +70,7 @@ class ProblemKind(Flag):
     NONE = 0
     NAME_HELD = auto()
     UNVERIFIED_RELEASE = auto()
-    """The write of the desired release may or may not have worked."""
+    """Storing the release possibly failed, so new hosts might not install it."""
     ENDED_ELSEWHERE = auto()
     NEEDS_FORCE = auto()
     NEEDS_FORCE_LEAVE = auto()
@@ -84,7 +87,7 @@ class RolloutReport:
     nodes: dict[str, NodeStatus]
     """The status of each target, in the order of the plan."""
     problems: tuple[str, ...]
-    """Why the rollout was refused or has stopped, and on which nodes it may still block other rollouts."""
+    """What went wrong, such as why the rollout was refused or stopped, or which nodes did not confirm its end."""
     is_ended: bool
     """Whether the rollout is over: it cannot be resumed."""
     newcomers: tuple[str, ...] = ()
@@ -93,21 +96,21 @@ class RolloutReport:
     warnings: tuple[str, ...] = ()
     """Warnings about delays, and about nodes that cannot do what was requested."""
     canaries: tuple[str, ...] = ()
-    """The targets that must all succeed before the others start, as far as it is known."""
+    """The targets that must all succeed before the others start. The list can change mid-rollout."""
     absent: Mapping[str, str] = field(default_factory=dict)
-    """The targets that are down or have left, or were so at their turn, each with its member status."""
+    """The member status of each target that is down or has left, or was unavailable when its turn came."""
     waits: tuple[str, ...] = ()
-    """What this command is waiting for, if it is slow: one message each, with the timeout and how to proceed."""
+    """Messages that explain the current delays, including their timeouts and what the operator can do."""
     is_kept: bool = False
-    """Whether this command has stored the desired release."""
+    """Whether the command that produced this report stored the release for new hosts to install (`-keep`)."""
     uncovered: tuple[str, ...] = ()
-    """The nodes that ran the replaced rollout, but that the filters of this rollback miss."""
+    """Nodes that got the bad release but are not rolled back, because they do not match the rollback's filters."""
     kinds: ProblemKind = ProblemKind.NONE
     """The kinds of the `problems`."""
 
     @property
     def counts(self) -> dict[RunState, int]:
-        """The number of targets in each state that occurs."""
+        """The number of targets in each state, omitting zeros."""
         counts = Counter(status.state for status in self.nodes.values())
         return {state: counts[state] for state in RunState if counts[state]}
 
@@ -118,12 +121,12 @@ class RolloutSummary:
 
     task: RolloutTask
     counts: dict[RunState, int]
-    """The number of targets in each state, as far as their stored runs were found."""
+    """The number of targets in each state. Targets whose records were not found are omitted."""
     held_by: tuple[str, ...]
-    """The nodes on which the rollout has not ended. Those that are targets reject other rollouts with its name."""
+    """The nodes that consider the rollout unfinished. Targets among them reject new rollouts of the same name."""
     status: RolloutStatus = RolloutStatus.STOPPED
 
     @property
     def unreported(self) -> int:
-        """The number of targets whose record was not found, because they are down or silent, or have forgotten it."""
+        """The number of targets with no known status, because they are down, unresponsive or forgot the rollout."""
         return max(0, self.task.size - sum(self.counts.values()))

@@ -1,4 +1,4 @@
-"""Says which release runs where, from the last run of each host."""
+"""Reports which release each host is running, judging by the host's most recent deploy."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def find_last_runs(name: str, replies: Mapping[str, Reply]) -> dict[str, LastRun
 
 
 def describe_run(run: LastRun) -> str:
-    """Return a label for a host's release. It includes the state unless `ok`, as the install may be incomplete."""
+    """Return a label for a host's release, such as `v2`, with any state other than `ok` added: `v2 (running)`."""
     label = release_label(run.payload) or "no payload"
     return label if run.state is RunState.OK else f"{label} ({run.state})"
 

@@ -34,10 +34,13 @@ REPEAT: Final = 1.0
 """Seconds after which a request is repeated for the nodes that have not responded."""
 
 GATHER_TIME: Final = 6.0
-"""Seconds after which a node that has not responded to any repetition counts as silent."""
+"""Seconds to keep retrying a request before a node is considered unresponsive."""
 
 SURVEY_WINDOW: Final[Annotated[int, Bound("the others are asked afterwards")]] = 64
-"""Maximum number of members that are asked for their rollouts at one time. Each may respond over TCP."""
+"""Maximum number of members that are asked for their rollouts at one time.
+
+The limit exists because each large response needs a TCP connection.
+"""
 
 SILENT: Final = "is not responding"
 
@@ -46,9 +49,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class RolloutQuery:
-    """A query for the driver's caller to send.
+    """A Serf query that `RolloutDriver.poll` returns for its caller to send.
 
-    If `name` is `QUERY`, send it with `ORCHESTRATION_FILTER`. Otherwise, request reports of handler failures.
+    Send rollout protocol requests (named `QUERY`) with the tag filter `ORCHESTRATION_FILTER`. Any other query runs a
+    handler directly, and must be sent with failure reporting enabled.
     """
 
     name: str
@@ -59,11 +63,11 @@ class RolloutQuery:
     on_answer: Callable[[str, bytes, bool], None]
     """Called with the node's name, the payload, and whether the payload reports a handler failure."""
     is_direct: bool = False
-    """Whether the agent should send it straight to the nodes. Gossip is more reliable, but costs every member."""
+    """Whether to send the query directly to the nodes. Gossip is more reliable, but adds traffic on every member."""
 
 
 class Step(Protocol):
-    """One stage of a driver's work, such as querying nodes until all have responded."""
+    """One stage of a rollout command's work, such as querying nodes until all have responded."""
 
     def advance(self, now: float) -> bool:
         """Process the responses and timeouts so far. Return whether the step is over."""
@@ -79,7 +83,7 @@ class RolloutDriver(Generic[T]):
     """Runs a generator of `Step` objects, and hands their queries to the caller to send."""
 
     result: T
-    """The generator's return value, available once `is_done` is set."""
+    """The return value of `procedure`, available once `is_done` is set."""
 
     def __init__(self, procedure: Procedure[T]) -> None:
         self._procedure = procedure
@@ -88,7 +92,10 @@ class RolloutDriver(Generic[T]):
         self.is_done = False
 
     def poll(self, now: float) -> list[RolloutQuery]:
-        """Return the queries to send now. Raise what the procedure raises."""
+        """Run the procedure's steps as far as possible, and return the queries to send now.
+
+        Exceptions raised by the procedure propagate.
+        """
         while self._step is None or self._step.advance(now):
             try:
                 self._step = next(self._procedure)
@@ -105,7 +112,7 @@ class RolloutDriver(Generic[T]):
 def ask(
     request: RunRequest, nodes: Sequence[str], on_reply: Callable[[str, Reply], None], *, is_direct: bool = False
 ) -> RolloutQuery:
-    """Return the query for a request. A response that cannot be read counts as a refusal."""
+    """Build a query that sends `request` to `nodes`. A malformed response reaches `on_reply` as an error reply."""
 
     def on_answer(node: str, payload: bytes, _is_failure: bool) -> None:
         try:
@@ -160,9 +167,9 @@ class Wait:
 
 
 class Gather:
-    """A step that repeats requests until each of the nodes has responded to one of them, or the time is over.
+    """A step that retries requests until every node has replied or the timeout expires.
 
-    It also ends with the first reply that `is_enough`. Nodes that are `absent` are asked, but not waited for.
+    It stops early if `is_enough(reply)` returns true. Nodes in `absent` are asked, but not waited for.
     """
 
     def __init__(
@@ -185,13 +192,13 @@ class Gather:
 
     @property
     def refusals(self) -> dict[str, str]:
-        """The nodes that have refused or are silent, each with the reason."""
+        """The nodes that rejected the request or did not respond, each with the reason."""
         return {node: reply.error for node, reply in self.replies.items() if reply.error} | self.silent
 
     def advance(self, now: float) -> bool:
-        """Start another round of requests if one is due. Return whether the step is over.
+        """Queue any retries that are due, and return whether collecting replies is finished.
 
-        The timeout counts rounds, not seconds, because rounds take longer in large clusters.
+        Retries are limited by count, not time, because they take longer in large clusters.
         """
         if self.silent and not self._round and (not self._rounds or now >= self._next_round):
             self._rounds += 1
@@ -226,7 +233,7 @@ class Gather:
 
 
 class Survey(Gather):
-    """A `Gather` for potentially large responses. It addresses nodes by name, a limited number at a time."""
+    """A step that collects potentially large replies from many nodes, querying a limited number at a time."""
 
     def __init__(self, request: RunRequest, nodes: Iterable[str]) -> None:
         super().__init__([request], nodes)

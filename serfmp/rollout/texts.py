@@ -16,7 +16,7 @@ NAMES_SHOWN: Final = 8
 """Maximum number of nodes listed in one message."""
 
 LABEL_LENGTH: Final = 64
-"""Maximum characters of a payload that is shown whole. A SHA-256 digest has this many."""
+"""Payloads longer than this many characters are shortened for display. A SHA-256 digest just fits."""
 
 _PLURALS: Final = {
     "has": "have",
@@ -46,7 +46,7 @@ def filter_flags(nodes: Sequence[str], tags: Mapping[str, str], service: str) ->
 
 
 def suggest_rollout(name: str, payload: bytes, flags: Sequence[str]) -> str:
-    """Return the command for a new rollout. A payload that cannot be typed, such as a signed one, becomes FILE."""
+    """Return the command line for a new rollout, using `-payload-file=FILE` if the payload is not printable."""
     text, words = payload.decode(errors="surrogateescape"), [name]
     if not text.isprintable():
         flags = [*flags, "-payload-file=FILE"]
@@ -57,7 +57,10 @@ def suggest_rollout(name: str, payload: bytes, flags: Sequence[str]) -> str:
 
 
 def release_label(payload: bytes) -> str:
-    """Return a payload on one short line. If any of it is left out, a digest tells it apart from others."""
+    """Format a payload as one short line.
+
+    A shortened label ends in a hash, such as `#1a2b3c`, to keep labels distinct.
+    """
     text = payload.decode(errors="replace").strip()
     line = text.partition("\n")[0].strip()
     if len(line) > LABEL_LENGTH:
@@ -80,7 +83,7 @@ def describe_conflict(other: RolloutTask) -> str:
 
 
 def grouped(phrases: Mapping[str, str]) -> list[str]:
-    """Group nodes by their phrase, and return one sentence for each distinct phrase."""
+    """Turn a mapping such as `{"web1": "is busy"}` into sentences, merging nodes that have the same text."""
     nodes: defaultdict[str, list[str]] = defaultdict(list)
     for node, phrase in phrases.items():
         nodes[phrase].append(node)
@@ -91,7 +94,10 @@ def grouped(phrases: Mapping[str, str]) -> list[str]:
 
 
 def _about_several(nodes: str, phrase: str) -> str:
-    """Turn a phrase about one node, which any serfmp version may have sent, into a sentence about several."""
+    """Apply a phrase such as "is busy" to several nodes: "a, b are busy".
+
+    A phrase that cannot be pluralized becomes "a, b: each ...". Phrases may come from any serfmp version.
+    """
     found = re.fullmatch(r"(?s)(still )?(\w+) (.*)", phrase)
     if found and found[2] in _PLURALS and not re.search(r"\bits?\b", re.split("[;:]", phrase)[0]):
         return f"{nodes} {found[1] or ''}{_PLURALS[found[2]]} {found[3]}"

@@ -1,9 +1,9 @@
-"""The command's side of a rollout, in the order in which a rollout passes through it.
+"""The driver: the part of a rollout that runs in the `serfmp rollout` command. Modules are listed in order of use.
 
-1. `procedures` claims the nodes, runs the targets and ends the rollout. `refusals` deals with nodes that are not ready.
-2. `window` gives each target a `slot`. `target_health` judges their health, `deferrals` puts busy ones last, and
-   `untagged` runs those without orchestration. `rollback` and `keep` have the rules of those flags.
-3. `tracker` collects the responses, in one `target` each, and makes the report.
-4. `status_queries` reads the stored runs later, and `remedies` suggests the rollback. `trouble` finds
-   the rollouts that need one.
+1. `procedures` reserves the nodes, deploys to them and ends the rollout. `refusals` handles nodes that are not ready.
+2. `window` limits how many targets deploy concurrently, and `slot` tracks each of those. `target_health` checks their
+   health, and `deferrals` postpones busy ones. `untagged` deploys to agents that have orchestration disabled.
+   `rollback` and `keep` implement -rollback and -keep.
+3. `tracker` collects the responses and builds the report. `target` holds the state of a single host.
+4. `status_queries` reads past runs, `trouble` finds rollouts that need a rollback, and `remedies` suggests the command.
 """

@@ -1,11 +1,11 @@
 """Tracks targets that cannot start when their turn comes, and targets that are busy with another rollout.
 
-A target that is busy with another rollout is *deferred*: it gives up its slot and goes last, so that it holds up no
-other target. A rollback also defers a target that is silent or refuses its claim. A deferred target is polled, even
+A target that is busy with another rollout is *deferred*: it moves to the end of the queue, so that it holds up no
+other target. A rollback also defers a target that is silent or rejects the plan. A deferred target is polled, even
 through a reboot, and returns to the queue when it is free.
 
-Other targets are polled while they are drained, because another rollout may be restarting them. If one says so, it has
-a *conflict*, and its outage is no failure of this rollout.
+Drained targets are polled too, because another rollout may be restarting them. If the target reports such a *conflict*,
+its outage does not count against this rollout.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ class Deferrals:
         self._progress = progress
         self._on_reply = on_reply
         self._free_at: dict[str, float] = {}
-        """When each deferred target that has become free returns to the queue."""
+        """When each postponed target may rejoin the deploy queue.
+
+        After a conflict, the target waits until gossip shows which host the other rollout drains next.
+        """
         self._had_conflict: set[str] = set()
         self._polled_at = -math.inf
         self._polls: Iterator[RolloutQuery] = iter(())
@@ -40,7 +43,10 @@ class Deferrals:
         """Time until which member tags may still show a temporary outage caused by another rollout."""
 
     def on_reply(self, node: str, reply: Reply, now: float) -> None:
-        """Note from a reply whether a deferred target can start. Pass the reply to `RolloutProgress.absorb` first."""
+        """Check a postponed target's reply to see if the target is ready to start.
+
+        The caller must pass the reply to `RolloutProgress.absorb` first.
+        """
         if reply.has_conflict:
             self._had_conflict.add(node)
         target = self._progress.targets.get(node)
@@ -76,11 +82,11 @@ class Deferrals:
 
     @property
     def has_free(self) -> bool:
-        """Whether a deferred target is about to return to the queue."""
+        """Whether any postponed target has become ready to deploy."""
         return bool(self._free_at)
 
     def next_query(self, view: ClusterView, busy: Collection[str], now: float) -> RolloutQuery | None:
-        """Return the next poll that is due, if any. The `busy` targets are left out, because the window polls them."""
+        """Return the next status query that is due, if any. Skip the `busy` targets, which `RolloutWindow` polls."""
         query = next(self._polls, None)
         if query is None and now >= self._polled_at + POLL_AGAIN:
             self._polled_at, self._polls = now, self._make_polls(view, busy)

@@ -1,7 +1,7 @@
-"""What `-keep` adds to a rollout: *newcomers*, which join or return before its end, and the desired release.
+"""Implements `-keep`, which records the release that hosts should run, and deploys to hosts that join mid-rollout.
 
-A newcomer gets an extended plan with the same rollout ID, while the original targets keep theirs. A later command
-therefore starts from the original targets, and asks the other matching members whether they were added.
+These *newcomers* receive an extended plan under the same rollout ID, but the original targets do not. To find the
+newcomers, a later command such as -resume must therefore ask the other members that match the rollout's filters.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from serfmp.rollout.steps import Gather, Procedure
 
 
 def find_late(progress: RolloutProgress, view: ClusterView) -> list[str]:
-    """Return the live members to add to the rollout. Newcomers that do not fit into the plan catch up instead."""
+    """Return the hosts that came back or joined mid-rollout, and still need the release.
+
+    If the plan would grow too large, new hosts are left to install the release automatically.
+    """
     if view.doubt:
         return []
     returned = [name for name in progress.find(Phase.ABSENT) if view.statuses.get(name) == "alive"]
@@ -29,7 +32,7 @@ def find_late(progress: RolloutProgress, view: ClusterView) -> list[str]:
 
 
 def find_admitted(progress: RolloutProgress, members: Sequence[KnownMember]) -> Procedure[None]:
-    """Add the newcomers that an earlier command admitted to this rollout."""
+    """Find the hosts that an earlier command added to this rollout, and record them in `progress`."""
     if progress.plan.task.keep:
         gather = Gather([ShowRun(progress.plan.task.id)], _find_candidates(progress, members))
         yield gather
@@ -41,7 +44,7 @@ def _find_candidates(progress: RolloutProgress, members: Sequence[KnownMember]) 
 
 
 def find_unaided(progress: RolloutProgress) -> list[str]:
-    """Return the successful targets that cannot catch up automatically: too old, or without orchestration."""
+    """Return the successful targets that cannot install releases automatically, such as older agents."""
     succeeded = [target for target in progress.plan.targets if progress.status(target).state is RunState.OK]
     return [one for one in succeeded if one in progress.untagged or progress.levels.get(one, 0) < CATCH_UP_LEVEL]
 

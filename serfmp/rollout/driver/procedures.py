@@ -1,7 +1,7 @@
 """The `RolloutDriver` procedures that begin, resume, end and dry-run a rollout.
 
-Only `begin` sends the plan to its original targets. `resume` never starts a node that has no record of the rollout,
-because the node may have run the handler and then lost the record.
+`resume` does not resend the plan to the original targets. A target with no record of the rollout may already have run
+the handler, and must not run it twice.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ ENDED_ELSEWHERE: Final = "the rollout was ended by another command"
 
 
 def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False, kill: bool = False) -> Procedure[None]:
-    """Reserve a new rollout's name on its nodes, and run it. If a node is not ready, end it and start nothing.
+    """Reserve a new rollout's name on its nodes, then run the rollout. Cancel the rollout if a node is not ready.
 
     `replace` aborts other rollouts that hold the name, and waits for their handlers; `kill` terminates them instead.
     """
@@ -153,7 +153,10 @@ def end(
 
 
 def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool = False) -> Procedure[bool]:
-    """Like `end`, but add a problem for each node that cannot stop as it was asked."""
+    """Abort the rollout, and return whether all nodes confirmed it.
+
+    Any deploy that cannot be stopped is reported in `progress`.
+    """
     is_confirmed = yield from end(progress, absent, kill=kill, verdict=VERDICT_ABORTED)
     unstopped = {}
     for target, status in ((name, one.stored) for name, one in progress.targets.items()):
@@ -173,7 +176,7 @@ def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool
 
 
 def _absent(progress: RolloutProgress, host: DriverHost) -> set[str]:
-    """Return the nodes whose replies are not waited for: down, gone, given up on, or yet to accept the rollout."""
+    """Return the nodes from which no reply is expected, such as those that are down."""
     left_out = {*progress.find(Phase.ABSENT), *progress.find(Phase.PASSED_OVER)}
     left_out |= {name for name, target in progress.targets.items() if not target.is_claimed}
     return left_out.union(host.view().find_absent(progress.plan.participants))
@@ -185,9 +188,9 @@ def _absent(progress: RolloutProgress, host: DriverHost) -> set[str]:
 def _claim(
     progress: RolloutProgress, host: DriverHost, nodes: Sequence[str], *, replace: bool = False, kill: bool = False
 ) -> Procedure[bool]:
-    """Send `nodes` the plan and reserve the rollout name. Return whether the rollout can proceed.
+    """Send the plan to `nodes`, and return whether the rollout can proceed.
 
-    Finished or replaced rollouts that still hold the name are ended first.
+    Accepting nodes reject other rollouts of the same name, so finished or replaced ones are ended first.
     """
     plan = progress.plan
     requests = claims(plan.task.id, pack_plan(plan))
@@ -238,7 +241,10 @@ def _defer_unclaimed(progress: RolloutProgress, refused: dict[str, str]) -> None
 def _clear(
     progress: RolloutProgress, rollout: str, claimed: list[str], host: DriverHost, *, replace: bool, kill: bool
 ) -> Procedure[bool]:
-    """End the rollout that has claimed these nodes, if it is replaced or over. Return whether its plan was found."""
+    """End the earlier `rollout` that blocks the `claimed` nodes, provided that it has finished or `replace` is set.
+
+    Return False if its plan could not be fetched.
+    """
     other = yield from _find_claimant(progress, rollout, claimed)
     if other is None:
         return False
@@ -320,7 +326,7 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
 
 
 def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow) -> Procedure[bool]:
-    """Roll out to the hosts that joined or returned since the plan was made. Return whether none is left."""
+    """Deploy to hosts that joined or came back mid-rollout. Return False if any such host still awaits its turn."""
     tried: set[str] = set()  # silent since the last run; asking a flapping host whenever it returns would never end
     while progress.plan.task.keep:
         yield Wait(0.0 if window.is_halted else VIEW_AGE)  # for a view with the hosts that joined during the last run
@@ -349,7 +355,7 @@ def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow)
 
 
 def _keep(progress: RolloutProgress, host: DriverHost) -> bool:
-    """Store the desired release. Return whether the write was verified."""
+    """Store the release for new hosts to install. Return whether that is known to have succeeded."""
     cure, error = host.keep(progress)
     if error:
         success = "" if progress.plan.rollback else "all nodes succeeded, but "
@@ -364,7 +370,10 @@ def _keep(progress: RolloutProgress, host: DriverHost) -> bool:
 
 
 def _conclude(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
-    """End a rollout whose targets have all finished. A success counts only if no abort has reached the nodes first."""
+    """End a rollout whose targets have all finished, and store its result on the nodes.
+
+    If another command's abort reaches the nodes first, the rollout may count as aborted instead.
+    """
     verdict = _find_verdict(progress)
     is_kept = progress.plan.task.keep
     is_good = verdict == VERDICT_OK or rollback.may_keep(progress)
@@ -380,7 +389,10 @@ def _conclude(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
 
 
 def _drain_canaries(progress: RolloutProgress, host: DriverHost, canaries: list[str]) -> Procedure[None]:
-    """Drain these canaries again. Otherwise a release that crashes would get requests whenever its checks pass."""
+    """Drain canaries that turned unhealthy after their deploy.
+
+    Otherwise an application in a crash loop would get requests whenever its checks briefly pass.
+    """
     yield Gather([ShowRun(progress.plan.task.id, drain=True)], canaries, absent=_absent(progress, host))
     for _ in range(round(SETTLE / POLL)):  # for `name_drains`, which reads the tags
         if len(host.view().find_drained(canaries)) == len(canaries):
@@ -389,7 +401,7 @@ def _drain_canaries(progress: RolloutProgress, host: DriverHost, canaries: list[
 
 
 def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collection[str] = ()) -> Procedure[None]:
-    """Warn about targets that are still drained. First wait for the undrain of `succeeded` and withdrawn targets."""
+    """Warn about targets that remain drained. First wait briefly for successful and canceled targets to undrain."""
     withdrawn = [name for name, target in progress.targets.items() if target.stored.version and not target.is_started]
     for _ in range(round(SETTLE / POLL)):
         if not host.view().find_drained([*succeeded, *withdrawn], with_maintenance=False):
@@ -407,9 +419,10 @@ def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collecti
 
 
 def _look_again(progress: RolloutProgress, host: DriverHost, *, is_over: bool) -> Procedure[None]:
-    """Poll the targets one last time, and tell them that this driver is exiting.
+    """Poll the targets one last time before this command exits.
 
-    If `is_over`, only recheck the targets that passed a health gate.
+    If the rollout is complete (`is_over`), poll only those that passed health checks. Otherwise the poll also tells the
+    targets that this command is exiting.
     """
     succeeded = [one for one in progress.counted if progress.status(one).state is RunState.OK]
     watched = {one for one in succeeded if progress.targets[one].stored.verified and not host.view().has_left(one)}
@@ -438,7 +451,7 @@ def _describe_left_behind(progress: RolloutProgress) -> str:
 
 
 def _find_verdict(progress: RolloutProgress) -> str:
-    """Return the rollout result to store on the nodes: `VERDICT_OK`, a failure that only the driver knows of, or ""."""
+    """Return the final result to store on the nodes, or "" if their own statuses explain the failure."""
     for target in progress.counted:
         if status := progress.targets[target].judged:
             return describe_end(f"{target} ended in state {status.state}: {status.detail}")

@@ -16,16 +16,19 @@ from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
 from serfmp.rollout.texts import grouped, names, skip_flags, time_span
 
 DETECTION: Final = 20.0
-"""Seconds for which a driver waits to learn whether a silent target has failed."""
+"""Seconds to wait to learn whether an unresponsive target is down."""
 
 CLAIMED: Final = re.compile(r"(?s)(holds|still runs) '.*' for rollout ([0-9a-f]{8}); ")
-"""Matches a node's error that another rollout with the same name blocks it. The oldest agents send only this text."""
+"""Matches the error that a node returns when an unfinished rollout already uses the requested name.
+
+The text must be parsed, because the oldest agents send no structured details.
+"""
 
 _HOLDS: Final = re.compile(r"(?s)\Aholds '(.*)' for rollout ([0-9a-f]{8}); ")
 
 
 def describe_refusal(refusal: str) -> str:
-    """Reword a node's error that another rollout blocks it, for use after that rollout has been aborted."""
+    """Reword a node's "blocked by another rollout" error to reflect that the blocking rollout was aborted."""
     found = CLAIMED.match(refusal)
     if found is None:
         return refusal
@@ -35,7 +38,10 @@ def describe_refusal(refusal: str) -> str:
 
 
 def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> Procedure[dict[str, str]]:
-    """Return the refusals, minus unresponsive targets that prove to be down or gone. The rollout skips those."""
+    """Skip the unresponsive targets that turn out to have failed or left the cluster.
+
+    Return `refused` (error messages by node) without those targets.
+    """
     plan = progress.plan
     silent = [node for node in refused if refused[node] == SILENT and node != plan.keeper and not plan.is_named(node)]
     waits_left = 0 if plan.rollback else round(DETECTION / POLL)  # a rollback defers them instead
@@ -55,9 +61,9 @@ def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str
 
 
 def ask_excluded(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
-    """Find out whether the hosts that the operator has excluded can be relied on to serve.
+    """Query the hosts excluded with -skip, so that unresponsive ones are not counted as healthy instances.
 
-    Operators use -skip to leave a healthy instance serving, but also to get past a host that does not respond.
+    Operators may skip a host either to keep it handling traffic, or because it has stopped responding.
     """
     plan, view = progress.plan, host.view()
     excluded = sorted(set(plan.left_out).intersection(tagged_members(view.members)))
@@ -69,7 +75,7 @@ def ask_excluded(progress: RolloutProgress, host: DriverHost) -> Procedure[None]
 
 
 def blame(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> None:
-    """Record the nodes' refusals as problems, or report the agent's stale view if that may be the cause."""
+    """Report why nodes did not accept the rollout. Blame the local agent if it may be partitioned."""
     if _is_agent_to_blame(host, refused):
         progress.add_problems(host.view().doubt, kind=host.doubt_kind)
     else:
@@ -78,12 +84,12 @@ def blame(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) 
 
 
 def _is_agent_to_blame(host: DriverHost, refused: dict[str, str]) -> bool:
-    """Return whether nodes may seem silent only because the local agent's view is stale. Then -skip is no help."""
+    """Return whether the local agent may be at fault for missing responses, for example because it is partitioned."""
     return bool(host.view().doubt) and SILENT in refused.values()
 
 
 def can_go_on(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> bool:
-    """Return whether this is a rollback that can continue without the nodes that refused."""
+    """Return whether the rollout can continue without the nodes that rejected its plan. Only a rollback can."""
     has_target = any(target not in refused for target in progress.counted)
     has_keeper = progress.plan.keeper not in refused
     return progress.plan.rollback and has_target and has_keeper and not _is_agent_to_blame(host, refused)

@@ -1,14 +1,15 @@
-"""What the command, `-show`, `doctor` and the web UI advise after a rollout, so that all of them give the same answer.
+"""Suggests how to recover from a rollout. `serfmp rollout`, `-show`, `doctor` and the web UI share this advice.
 
-A *remedy* is a suggested rollout; a risky one states when it is appropriate. The first remedy never has -force.
-Retrying a version that just failed is advised only after a manual fix, called a *repair*.
+A *remedy* is a suggested rollout command. A risky remedy comes with a condition for using it, and the first remedy
+never includes -force. Before retrying a failed version, the operator must fix the cause.
 
-- A deploy that has not finished leaves its release on the hosts that it reached. The remedy is a rollback to the
-  release that those hosts ran before. Without another release, only a repair helps.
-- If a rollback fails, only the operator knows which version was meant. So the advice only states facts.
-- A rollback that has only been cut short is repeated.
+- After an unfinished deploy, the remedy is a rollback to the release that the hosts ran before. If that release is
+  unknown, the advice asks the operator to fix the cause or to name a version.
+- After a failed rollback, the version may have been mistyped. The advice lists the known releases, and leaves the
+  choice to the operator.
+- After an interrupted rollback, the remedy is to run the rollback again.
 
-A remedy terminates the handlers of a deploy that are past the timeout, because it could not start there otherwise.
+A remedy terminates deploy handlers that have exceeded their timeout, because they would block the new rollout.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from serfmp.rollout.texts import filter_flags, names, release_label, suggest_rol
 from serfmp.text.quoting import shell_line
 
 _REFUTING: Final = frozenset({RunState.FAILED, RunState.UNHEALTHY})
-"""The states that suggest that a version is bad. An interruption or an unresponsive host is no evidence."""
+"""The node states that point to a bad release. An interruption or an unresponsive host says nothing about it."""
 
 _IF_HUNG: Final = "if it is a deploy that hangs"
 
@@ -45,13 +46,13 @@ class Remedy:
     name: str
     payload: bytes
     options: Mapping[str, Any]
-    """The fields of `RolloutOptions` that the operator must give."""
+    """The suggested command's flags, keyed by `RolloutOptions` field name."""
     is_rollback: bool = True
     """Whether the suggested command uses -rollback rather than -replace."""
     kill: bool = False
     """Whether the suggested command needs -kill to terminate running handlers."""
     condition: str = ""
-    """When the remedy applies, such as `to go on although it failed on web1`; empty if it always does."""
+    """A phrase that says when to use a risky remedy, such as "if it is a deploy that hangs". Empty by default."""
 
     @property
     def command(self) -> str:
@@ -69,7 +70,7 @@ class Remedy:
 
     @property
     def advice(self) -> tuple[str, str]:
-        """The (description, command line) to print. The description says if the payload must be put in a file."""
+        """The (description, command line) pair to show to the operator."""
         is_typed = self.payload.decode(errors="surrogateescape").isprintable()
         return self.purpose if is_typed else f"{self.purpose} (put the payload in FILE)", self.command
 
@@ -79,11 +80,11 @@ class Advice:
     """What to do after a rollout."""
 
     remedies: tuple[Remedy, ...] = ()
-    """Suggested rollouts, best first."""
+    """Rollouts that would repair the fleet, best first."""
     repair: str = ""
     """What a person must do before a remedy can help; empty if nothing."""
     output: str = ""
-    """The command that shows why `repair` is needed; empty if the rollout's problems already say so."""
+    """The command line that prints the failed handler's output. Empty if the rollout's errors explain the problem."""
 
     def __bool__(self) -> bool:
         """Return whether there is any advice."""
@@ -91,7 +92,7 @@ class Advice:
 
 
 def find_advice(report: RolloutReport, kept: KeptRelease | None, members: Iterable[KnownMember]) -> Procedure[Advice]:
-    """Return the advice for a rollout. `kept` is the desired release."""
+    """Suggest how to recover from a failed rollout. `kept` is the release that hosts should run."""
     if not needs_remedy(report, kept):
         return Advice()
     plan = report.plan
@@ -132,7 +133,7 @@ def needs_remedy(report: RolloutReport, kept: KeptRelease | None) -> bool:
 
 
 def find_hung(report: RolloutReport) -> list[str]:
-    """Return the nodes whose handler is past its timeout, including those that a rollback has marked `unknown`."""
+    """Return the nodes whose handler has exceeded its timeout without reporting a result."""
     task, states = report.plan.task, {RunState.RUNNING, RunState.UNKNOWN}
     tagged = (one for one in report.nodes.items() if one[0] not in report.plan.untagged)  # -kill cannot reach others
     return [node for node, status in tagged if status.state in states and status.seconds >= task.drain + task.timeout]
@@ -206,7 +207,7 @@ def _advise_again(
 
 
 def _describe_releases(failed: bytes, kept: KeptRelease | None, last_runs: Mapping[str, LastRun]) -> list[str]:
-    """Return sentences that list the releases the operator can choose from. A sentence may be empty."""
+    """Return sentences that list possible versions to roll back to. The list may contain empty strings."""
     current = {run.payload for run in last_runs.values() if run.state is RunState.OK} - {b"", failed}
     earlier = {run.previous for run in last_runs.values()} - {b"", failed, *current}
     facts = {"Other hosts run": current, "Hosts previously ran": earlier}
@@ -224,7 +225,7 @@ def _find_failed(report: RolloutReport) -> list[str]:
 
 
 def _count_failed(report: RolloutReport) -> int:
-    """Return the number of nodes that use up the failure budget."""
+    """Return the number of failed or hung nodes, which count against `-max-failures`."""
     return len({*(node for node, status in report.nodes.items() if status.state in FAILURES), *find_hung(report)})
 
 
@@ -251,7 +252,7 @@ def _show_output(rollout: str, nodes: Sequence[str]) -> str:
 
 
 def undo(plan: RolloutPlan, kept: KeptRelease | None, last_runs: Mapping[str, LastRun]) -> list[Remedy]:
-    """Return the rollbacks to the releases that the targets of a plan ran before it; none if no host knows one."""
+    """Suggest rollbacks to the releases that were running before `plan`, if those releases are known."""
     task, options = plan.task, _find_options(plan, kept, is_repeat=False)
     desired = b""
     if kept and kept.payload != task.payload:
@@ -285,7 +286,10 @@ def undo_to_unknown(plan: RolloutPlan) -> Remedy:
 
 
 def advise_catching_up(kept: KeptReport) -> Advice:
-    """Return advice for hosts that fail to catch up. It suggests no rollout, because the hosts retry automatically."""
+    """Return advice for hosts that failed to install a release automatically.
+
+    No rollout is suggested, because the hosts keep retrying.
+    """
     release = kept.release
     failed = [node for node, standing in kept.hosts.items() if standing.state is HostState.FAILED]
     if not failed:
@@ -297,7 +301,7 @@ def advise_catching_up(kept: KeptReport) -> Advice:
 
 
 def undo_desired(kept: KeptRelease) -> list[Remedy]:
-    """Return the rollback to the previous desired release; empty if that is unknown or was itself rolled back."""
+    """Suggest rolling back to the release before `kept`, if known and not itself rolled back."""
     if not kept.previous or kept.undoes_previous:
         return []
     filters = {"nodes": kept.nodes} if kept.is_hotfix else {}  # a rollback does not inherit these
@@ -305,7 +309,7 @@ def undo_desired(kept: KeptRelease) -> list[Remedy]:
 
 
 def _repeat(report: RolloutReport, kept: KeptRelease | None) -> tuple[Remedy, list[Remedy]]:
-    """Return a remedy that retries a rollback, and its riskier variants, least risky first."""
+    """Suggest retrying a rollback. Also return variants that allow more failures or an outage, safest first."""
     plan, task = report.plan, report.plan.task
     options = _find_options(plan, kept, is_repeat=True)
     if plan.max_failures != default_max_failures(plan):
@@ -329,7 +333,10 @@ def _repeat(report: RolloutReport, kept: KeptRelease | None) -> tuple[Remedy, li
 
 
 def _reach_uncovered(report: RolloutReport) -> tuple[Remedy, ...]:
-    """Suggest a rollout for the hosts that a rollback's filters missed. It uses -replace, which inherits no filters."""
+    """Suggest a rollout for the hosts that a rollback's filters missed.
+
+    The command uses -replace, because -rollback would inherit the stored release's filters.
+    """
     task = report.plan.task
     options = {"nodes": report.uncovered, **({"drain": task.drain} if task.drain else {})}
     remedy = Remedy("Roll back the hosts that the filters missed", task.name, task.payload, options, is_rollback=False)
@@ -337,7 +344,7 @@ def _reach_uncovered(report: RolloutReport) -> tuple[Remedy, ...]:
 
 
 def _find_options(plan: RolloutPlan, kept: KeptRelease | None, *, is_repeat: bool) -> dict[str, Any]:
-    """Return the options that a rollback needs for the targets of a plan, beyond what the desired release provides."""
+    """Return the options needed to roll back `plan`, omitting defaults that `kept` supplies."""
     task, known = plan.task, kept or RolloutOptions()
     given = {"nodes": plan.nodes, "tags": plan.tags, "service": task.service}
     options: dict[str, Any] = {key: value for key, value in given.items() if value}

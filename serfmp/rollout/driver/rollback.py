@@ -1,15 +1,16 @@
 """The rules of a *rollback*: a rollout that replaces its predecessor, and that no single host can hold up.
 
-The driver enforces these rules, so they work with older agents. A node only checks whether it already has the release.
+The rollout command enforces these rules, so they work with older agents. A node only checks whether it already has the
+release.
 
-- A target that cannot start is deferred (`deferrals`), and finally *passed over*. That prevents a
-  success, but is no failure of the release. Unlike a skipped host, it catches up later.
-- The version may be mistyped. So the window is 1 until the release is *proven*, which takes one target that is `ok`.
-  Failed targets stay drained and go first in the next plan, so a repeated typo harms no further host.
-- A target that takes far longer than the desired release did frees its slot. A typo may be the cause, so it
-  counts as a failure meanwhile.
-- The release becomes the desired one only after every target was tried. Hosts that catch up do not notice a release
-  that crashes after its gate, and would all install it.
+- A target that cannot start is postponed (`deferrals`), and eventually given up on, or *passed over*. The rollback is
+  then incomplete, but the target does not count as failed. Unlike a host excluded with -skip, it catches up later.
+- The operator may have mistyped the version, so targets deploy one at a time until a success *proves* the release.
+  Failed targets stay drained and go first on a retry, so repeating the typo harms no more hosts.
+- If a target takes far longer than usual, the next one starts. The slow target counts as failed until it finishes,
+  because a wrong version can make handlers hang.
+- Hosts start installing the release automatically only after every target was tried. Otherwise a release that crashes
+  soon after passing its health checks would spread to every host.
 """
 
 from __future__ import annotations
@@ -32,16 +33,16 @@ from serfmp.rollout.planning import RolloutOptions, match_members
 from serfmp.rollout.texts import release_label, suggest_rollout
 
 PATIENCE: Final = 30.0
-"""Seconds for which one target can hold up a rollback, unless runs usually take longer."""
+"""Seconds that a rollback waits for a stuck target. A running target gets longer if deploys are usually slow."""
 
 FAILURE_PERCENT: Final = 5
-"""Percentage of targets that may fail if `max_failures` is not set. That default is at least one target."""
+"""A rollback's default `max_failures`, as a percentage of its targets. At least one failure is always allowed."""
 
 _FILTERS: Final = frozenset({"nodes", "tags", "service"})
 
 
 def make_options(given: Mapping[str, Any], kept: KeptRelease | None, members: Sequence[KnownMember]) -> RolloutOptions:
-    """Return the options of a rollback: those `given`, and the others from the desired release. Raise `UserError`."""
+    """Build rollback options from `given`, with defaults from `kept`. Raise `UserError` if invalid."""
     options = RolloutOptions(**given)
     if str(options.canary) != "0" or options.pause or options.soak or options.reboot or options.restart:
         raise UserError("-rollback cannot be used with -canary, -pause, -soak, -reboot or -restart; use -replace")
@@ -81,7 +82,10 @@ def make_options(given: Mapping[str, Any], kept: KeptRelease | None, members: Se
 
 
 def ask_for_version(kept: KeptRelease | None) -> str:
-    """Return the error for a rollback without a version. Only the operator knows which release is the bad one."""
+    """Return the error message for `-rollback` without a version.
+
+    It lists choices instead of guessing, because only the operator knows which release is bad.
+    """
     text = "-rollback requires the version to return to"
     if kept is None or not kept.payload:
         return f"{text}; run serfmp rollout -list to see earlier versions"
@@ -104,12 +108,12 @@ def convert(plan: RolloutPlan, given: Collection[str], kept: KeptRelease | None)
 
 
 def default_max_failures(plan: RolloutPlan) -> int:
-    """Return the failure budget of a rollback without `max_failures`."""
+    """Return how many failed hosts a rollback tolerates by default."""
     return max(1, plan.task.size * FAILURE_PERCENT // 100)
 
 
 def has_room(progress: RolloutProgress, health: TargetHealth, target: str, slots: Collection[Slot], now: float) -> bool:
-    """Return whether a rollback can start this target within its concurrency limit and failure budget."""
+    """Return whether the concurrency and failure limits allow rolling back `target` now."""
     plan, is_proven = progress.plan, _is_proven(progress)
     if is_proven and health.is_down(target):  # it carries no traffic, so it has nothing to lose
         return True
@@ -124,7 +128,10 @@ def has_room(progress: RolloutProgress, health: TargetHealth, target: str, slots
 
 
 def may_keep(progress: RolloutProgress) -> bool:
-    """Return whether a rollback that tried all targets may store its release as desired, though some hosts lack it."""
+    """Return whether a rollback succeeded on enough hosts to store its release as the one that all hosts should run.
+
+    Call this only after every target was tried.
+    """
     return progress.plan.rollback and _is_proven(progress) and len(_find_harmed(progress)) <= progress.plan.max_failures
 
 
@@ -133,6 +140,6 @@ def _is_proven(progress: RolloutProgress) -> bool:
 
 
 def _find_harmed(progress: RolloutProgress) -> set[str]:
-    """Return the targets that failed, or whose handler is still installing this same payload for a replaced rollout."""
+    """Return the targets where installing the rollback's release failed, or where an earlier attempt still hangs."""
     unclaimed = {name for name, target in progress.targets.items() if not target.is_claimed}
     return {*progress.failed, *(progress.suspects & unclaimed)}

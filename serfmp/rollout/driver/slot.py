@@ -13,22 +13,22 @@ from serfmp.rollout.texts import skip_flags, time_span
 from serfmp.text.quoting import shell_line
 
 POLL: Final = 0.5
-"""Minimum seconds between two polls."""
+"""Minimum seconds between status requests to a target."""
 
 POLL_AGAIN: Final = LONG_POLL - POLL - 0.2
 """Seconds between polls of a running target: short enough that long polls overlap, so no result is seen late."""
 
 SILENCE: Final = LONG_POLL + POLL
-"""Seconds without a response after which a target is asked by gossip, because direct queries may not reach it."""
+"""Seconds of silence after which a target is polled through gossip, in case direct queries cannot reach it."""
 
 DOUBT_TIME: Final = 60.0
-"""Seconds that a driver waits for its agent's stale view to recover, or for a target that went down mid-run."""
+"""Seconds to wait for a stale member list to become current, or for a target that went down mid-deploy to return."""
 
 SLOW_RESPONSE: Final = 10.0
-"""Seconds without a response after which the command reports that it is waiting."""
+"""Seconds that a target may stay silent before `serfmp rollout` prints a waiting message."""
 
 SLOW_RUN: Final = 30.0
-"""Seconds in a handler or a health gate after which the command reports that it is waiting."""
+"""Seconds that a target's handler or health checks may take before `serfmp rollout` prints a waiting message."""
 
 DUE: Final = -math.inf
 """Sentinel for `Slot.asked_at` that makes the target due for polling immediately."""
@@ -36,33 +36,42 @@ DUE: Final = -math.inf
 
 @dataclass(slots=True)
 class Slot:
-    """A target's place in the window of concurrent runs. Times are seconds on the driver's monotonic clock."""
+    """Tracks one target while it deploys. Times are seconds on the monotonic clock."""
 
     target: str
     position: int
     """Index of the target in the plan."""
     state: RunState
-    """The target's last seen run state. `since` is when that state began."""
+    """The state that the target last reported, such as `draining`. `since` is when that state began."""
     since: float
     responded_at: float
-    """When the target last responded, or else when the slot was opened."""
+    """When the target last responded. Initially, when its turn began."""
     opened_at: float
     was_serving: bool
-    """False if the target has services covered by the rollout, and none was passing when its turn began."""
+    """Whether the target had a healthy service when its turn began.
+
+    Also True if the rollout covers none of the target's services.
+    """
     asked_at: float = DUE
     """When the last request was sent to the target, or to the node that stores its status."""
     is_reached: bool = False
-    """Whether the target has responded. The driver waits for that, so as not to blame a dead host on the release."""
+    """Whether the target has responded yet.
+
+    Its deploy starts only afterward, so that an already dead host does not count as a failed deploy.
+    """
     drained_until: float = -math.inf
-    """If the target leaves the cluster before this time, it is presumed not to have run its handler."""
+    """The earliest time at which the target is expected to finish draining traffic and start its handler."""
     started_at: float = -math.inf
     """When the target was last sent a request to run its handler."""
     won_at: float = -math.inf
-    """For a target without orchestration: when this driver last sent a successful request for the right to start it."""
+    """When this command sent its last successful request for the exclusive right to deploy to the target.
+
+    Only used for targets with orchestration disabled.
+    """
     gate_at: float | None = None
-    """When the health gate began, for a target without orchestration."""
+    """When the wait for the target to become healthy began. Only set if the target has orchestration disabled."""
     is_idle: bool = False
-    """Whether the target has not started, and none of this driver's requests can start it any more."""
+    """Whether the rollout has halted, and no request from this command can still start the target."""
 
 
 def describe_slot(progress: RolloutProgress, slot: Slot, now: float, *, is_absent: bool) -> str:
@@ -95,7 +104,7 @@ def describe_slot(progress: RolloutProgress, slot: Slot, now: float, *, is_absen
 
 
 def advise_skip(progress: RolloutProgress, nodes: Collection[str]) -> str:
-    """Return how to continue without these nodes once the command has stopped, as the end of a sentence."""
+    """Return a phrase that tells the operator how to continue without `nodes`, such as "repeat the rollback"."""
     plan = progress.plan
     if plan.rollback and progress.untagged.isdisjoint(nodes):
         return "repeat the rollback"

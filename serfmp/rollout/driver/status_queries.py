@@ -33,7 +33,10 @@ OUTPUTS_AT_ONCE: Final[Annotated[int, Bound("the others are asked afterwards")]]
 """Maximum number of nodes that are asked concurrently for a rollout's output. Each may respond over TCP."""
 
 RECHECKED_LIMIT: Final[Annotated[int, Bound("older ones count as stopped")]] = 32
-"""Maximum number of stopped rollouts about which all members are asked, in case they have ended elsewhere."""
+"""Maximum number of apparently unfinished rollouts whose status is double-checked with all members.
+
+A node that was down may have missed a rollout's end.
+"""
 
 OLD_AGENT: Final = "runs an older serfmp"
 
@@ -82,9 +85,9 @@ def refresh(
 
 
 def find_forgetful(replies: dict[str, Reply]) -> Procedure[list[str]]:
-    """Return the participants with no record of a rollout, but so many other records that it may have been evicted.
+    """Return the nodes that may have deleted their record of the rollout to make room.
 
-    A node forgets only rollouts that have ended. Catch-up runs also fill its store, but are not counted here.
+    Nodes delete only ended rollouts. This misses nodes whose storage is full of unlisted, self-started deploys.
     """
     gather = Survey(ListRuns(), [node for node, reply in replies.items() if not (reply.has_plan or reply.error)])
     yield gather
@@ -95,9 +98,9 @@ def find_forgetful(replies: dict[str, Reply]) -> Procedure[list[str]]:
 def read_outputs(
     progress: RolloutProgress, targets: Sequence[str], absent: Collection[str] = ()
 ) -> Procedure[tuple[dict[str, bytes], dict[str, str]]]:
-    """Return the end of the output of these targets, and for each target without output a phrase that says why.
+    """Fetch the tail of each target's handler output. Return (outputs, reasons for missing output), keyed by target.
 
-    For a target without orchestration, only the last line is available.
+    Agents that have orchestration disabled provide only the last line.
     """
     rollout = progress.plan.task.id
     tagged = [target for target in targets if target not in progress.untagged]
@@ -137,7 +140,7 @@ def list_all(
 
 
 def summarize_all(survey: Survey, history: History) -> Procedure[list[RolloutSummary]]:
-    """Run `survey` and summarize the reported rollouts, oldest first. `history` is the range that it requests."""
+    """Run `survey` and summarize the rollouts found, oldest first. `history` selects which past rollouts to include."""
     yield survey
     summaries = _summarize_replies(survey.replies)
     if history is History.ALL:

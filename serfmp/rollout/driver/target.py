@@ -1,4 +1,4 @@
-"""What a driver knows about one target: its node's status, and its *phase*, which only the driver decides."""
+"""The rollout command's record of one target: its reported status and its scheduling phase, such as deferred."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Phase(Enum):
     """A target's scheduling state, as decided by the rollout driver."""
 
     PLANNED = auto()
-    """The target runs in its turn, or has already run."""
+    """The target is scheduled normally, or has already run."""
     STARTING = auto()
     """The target's turn has come, and it was asked to start."""
     DEFERRED = auto()
@@ -29,21 +29,21 @@ class Phase(Enum):
 
 @dataclass(slots=True)
 class Target:
-    """The driver's state for one node in a rollout. Change `phase` only through the methods."""
+    """The rollout command's record of one node. Change `phase` only through the methods."""
 
     phase: Phase = Phase.PLANNED
     reason: str = ""
-    """Why the target is deferred or passed over, as a phrase to follow its name. If it is absent, its member status."""
+    """Why the target was postponed or left out: a phrase such as "is not responding", or a member status ("left")."""
     stored: NodeStatus = field(default_factory=NodeStatus)
     """The latest status reported by the target, or by the node that stores its status."""
     observed: NodeStatus | None = None
-    """The driver's own status for a target without orchestration that it started. Another node stores it later."""
+    """The status that this command determined for a target with orchestration disabled."""
     judged: NodeStatus | None = None
-    """A failure that this driver has seen, and that the target has not reported."""
+    """A failure that the rollout command detected itself, such as the host vanishing."""
     conflict: str = ""
-    """A phrase about the other rollout that is running on the target, as of its last reply; otherwise empty."""
+    """A phrase such as "is busy with another rollout", if the target's last reply reported a conflict."""
     is_claimed: bool = True
-    """Whether the target has accepted the plan. Only a rollback proceeds while this is False."""
+    """Whether the target has accepted the plan. Only a rollback can begin before all targets have accepted."""
     is_unused: bool = False
     """Whether the target is `ok` but receives no traffic, so that it cannot be a canary."""
 
@@ -58,7 +58,7 @@ class Target:
 
     @property
     def may_serve(self) -> bool:
-        """Whether the target's advertised health can be trusted: not if it is absent or busy with another rollout."""
+        """Whether to trust the target's advertised health. False if the target went down or is in another rollout."""
         match self.phase:
             case Phase.ABSENT:  # it may be flapping, and as unreachable for clients as for the driver
                 return False
@@ -96,7 +96,7 @@ class Target:
             self.phase, self.reason = Phase.PLANNED, ""
 
     def defer(self, reason: str) -> None:
-        """Defer the target, or update the reason for deferring it."""
+        """Postpone the target until it is ready to start, and record why."""
         self.phase, self.reason = Phase.DEFERRED, reason
 
     def lose(self, member_status: str) -> None:
@@ -104,5 +104,5 @@ class Target:
         self.phase, self.reason = Phase.ABSENT, member_status
 
     def pass_over(self, reason: str) -> None:
-        """Give up on the target, because a rollback cannot start it."""
+        """Skip this target in a rollback, and record why. The rollback continues, but can no longer succeed."""
         self.phase, self.reason, self.conflict = Phase.PASSED_OVER, reason, ""

@@ -1,8 +1,8 @@
-"""Judges from the driver's view of the cluster whether finished targets are healthy, and whether the next may start.
+"""Decides whether deployed targets are still healthy, and whether the next deploy is safe.
 
-Member tags need no query, and work for Serf agents too, but lag behind a node's responses. So a finished target that
-looks unhealthy is only *unsure* at first: no other target starts while the driver polls it. It counts as failed if it
-reports a failure, or looks unhealthy for `SETTLE` seconds without reporting that it is healthy.
+Health is read from gossiped tags, which even Serf agents have, but which can be outdated. So a finished target that
+looks unhealthy is only *unsure* at first: no other target starts while it is polled. It counts as failed if it reports
+a failure, or looks unhealthy for `SETTLE` seconds without reporting that it is healthy.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from serfmp.rollout.steps import SILENT
 from serfmp.rollout.texts import grouped, names
 
 SETTLE: Final = 6.0
-"""Seconds to allow for a tag change to reach the driver."""
+"""Seconds to allow for gossip to bring a node's changed tags to the rollout command."""
 
 TRUST: Final = 2.0
-"""Seconds for which a node's own report that it is healthy overrides its tags."""
+"""Seconds for which a node's reply that it is healthy outweighs gossiped tags that show a failing service."""
 
 
 class TargetHealth:
-    """The health of the targets of one driver. Call `look` before the other methods."""
+    """Tracks the health of a rollout's targets. Call `look` before the other methods."""
 
     view: ClusterView
 
@@ -40,15 +40,15 @@ class TargetHealth:
         self.admit(progress.counted)
         self.unsure: list[str] = []
         self.unused_at: dict[str, float] = {}
-        """When each `ok` target first appeared to receive no traffic."""
+        """The time since which each successfully deployed target has been out of service."""
         self._troubled_at: dict[str, float] = {}
         self._trusted_until: dict[str, float] = {}
         self._now = -math.inf
         self._excused: dict[str, set[str]] = {}
         self._started: dict[str, dict[str, ServiceState]] = {}
-        """The services of each target before this driver started it."""
+        """The state of each target's services just before its deploy began."""
         self._healthy_before: dict[tuple[str, str], int] = {}
-        """The number of instances that were not failing before the start, by target and service."""
+        """The number of non-failing instances before each target's run began, keyed by (target, service)."""
 
     def admit(self, targets: Collection[str]) -> None:
         """Start tracking the health of these targets."""
@@ -56,7 +56,10 @@ class TargetHealth:
         self._unfailed |= {target for target in targets if self._progress.status(target).state not in FAILURES}
 
     def look(self, view: ClusterView, now: float) -> None:
-        """Recheck the successful targets against a new cluster view. List unhealthy ones in `unsure`, or fail them."""
+        """Check that the successfully deployed targets are still healthy in `view`.
+
+        An unhealthy target is listed in `unsure` at first, and marked as failed after `SETTLE` seconds.
+        """
         self.view, self.unsure, self._now = view, [], now
         if view.doubt:
             self._troubled_at.clear()
@@ -66,13 +69,16 @@ class TargetHealth:
                     self._look_at(target, now)
 
     def on_reply(self, node: str, reply: Reply) -> None:
-        """If a node's reply says that it is healthy, trust that over its tags for `TRUST` seconds."""
+        """If a node reports being healthy, ignore gossip to the contrary for `TRUST` seconds."""
         if reply.level and reply.status is not None and reply.status.state is RunState.OK:
             self._trusted_until[node] = self._now + TRUST
             self._troubled_at.pop(node, None)
 
     def on_start(self, target: str) -> None:
-        """Record which services already fail before a target's run. They are not held against it, unless all fail."""
+        """Record the health of a target's services before its deploy.
+
+        Existing failures are later ignored, unless every service was failing.
+        """
         services = self.view.services(target, self._task.service)
         failing = {name for name, state in services.items() if state is not ServiceState.PASSING}
         self._excused[target] = failing if len(failing) < len(services) else set()
@@ -111,9 +117,10 @@ class TargetHealth:
         return "; ".join(troubles)
 
     def count_down(self, target: str, busy: Collection[str]) -> int:
-        """For each service that running `target` may take down, count the targets outside `busy` where it is down.
+        """Return how many targets are already out of service, not counting the `busy` ones.
 
-        Return the highest count.
+        The count is made separately for each service that deploying to `target` may interrupt, and the maximum is
+        returned.
         """
         idle = set(self._counted).difference(busy) if self.view.instances else set()
         down = (
@@ -123,7 +130,7 @@ class TargetHealth:
         return max((len(idle & nodes) for nodes in down), default=0)
 
     def find_outage(self, target: str, busy: Collection[str]) -> str:
-        """Return why starting a target would take a service down, and how to proceed; "" if it would not."""
+        """Describe the outage that deploying to `target` would cause, with advice. Return "" if there is none."""
         progress = self._progress
 
         def seems_to_serve(node: str, is_passing: bool) -> bool:
@@ -172,15 +179,15 @@ class TargetHealth:
         return SILENT if node in progress.silent or not progress.may_serve(node) else ""
 
     def has_lost_peer(self, target: str) -> bool:
-        """Return whether one of a target's services is failing on another target that has not started."""
+        """Return whether any host still awaiting its deploy has a failing instance of a service that `target` runs."""
         waiting = [node for node in self._counted if node != target and not self._progress.targets[node].is_started]
         instances = [self.view.instances[name] for name in self._endangered(target)]
         return any(states.get(node) is ServiceState.FAILING for states in instances for node in waiting)
 
     def find_unreported(self, target: str) -> list[str]:
-        """If a target seems to be the only host of a service, return the targets where the service may have crashed.
+        """Return other hosts on which `target`'s service may have crashed unnoticed.
 
-        They have no service, and their agents are too old to report a missing one.
+        Old agents do not report crashes, which can make `target` look like the service's only host.
         """
         if all(len(self.view.instances[name]) > 1 for name in self._endangered(target)):
             return []
@@ -188,7 +195,7 @@ class TargetHealth:
         return [node for node in old if not self.view.services(node)]
 
     def has_substitute(self, target: str, canaries: Collection[str]) -> bool:
-        """Return whether each service verified on `target` is also on a live, undrained node outside `canaries`."""
+        """Return whether each service deployed to `target` also runs on a live, undrained node outside `canaries`."""
         in_service = {ServiceState.PASSING, ServiceState.FAILING}
         return all(
             any(state in in_service and node not in canaries for node, state in self.view.instances[name].items())
@@ -196,7 +203,7 @@ class TargetHealth:
         )
 
     def _is_returning(self, node: str) -> bool:
-        """Return whether a target succeeded under this driver and is healthy, even if it still looks drained."""
+        """Return whether this command successfully deployed to `node`, and the node is healthy, even if drained."""
         is_ok = node in self._started and self._progress.status(node).state is RunState.OK
         return (
             is_ok and not self._progress.targets[node].is_unused and not self.find_trouble(node, ServiceState.DRAINING)

@@ -1,4 +1,4 @@
-"""What a driver knows about its rollout, from the replies of the nodes."""
+"""Collects the nodes' replies into the rollout command's picture of a rollout's progress."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from serfmp.rollout.texts import grouped
 
 
 class RolloutProgress:
-    """Collects the replies of the nodes. `skip` are targets that this driver does not start, count or wait for."""
+    """Tracks a rollout's state from the nodes' replies. Targets in `skip` are not started, counted or waited for."""
 
     def __init__(self, plan: RolloutPlan, skip: Collection[str] = (), *, force: bool = False) -> None:
         if plan.task.keep:  # see `keep`
@@ -37,13 +37,13 @@ class RolloutProgress:
         self.skip = frozenset(skip)
         self.targets = {name: self._make_target(name) for name in plan.targets}
         self.moved: dict[str, None] = {}
-        """The targets that have lost their place in the order of the plan, and come after all others."""
+        """The targets that were moved to the end of the deploy order because they could not start on their turn."""
         self.suspects: set[str] = set()
-        """The nodes still running this same payload for a replaced rollout. The payload may be why they hang."""
+        """Nodes stuck in an earlier attempt to install the same payload, which suggests that the payload is bad."""
         self.uncovered: set[str] = set()
-        """The nodes that ran the replaced rollout, but that a rollback's filters miss. They prevent a success."""
+        """Nodes that got the bad release but do not match the rollback's filters. If any exist, the rollback fails."""
         self.kills = False
-        """Whether a rollback also terminates the handlers of hosts that are catching up."""
+        """Whether a rollback also terminates deploys that hosts started on their own."""
         self.untagged = frozenset(plan.untagged)
         self.silent: set[str] = set()
         """The nodes whose state is unknown, usually because they did not respond to the driver's last request."""
@@ -64,7 +64,7 @@ class RolloutProgress:
         self.problems: list[str] = []
         self.kinds = ProblemKind.NONE
         self.outcome: RolloutOutcome | None = None
-        """The outcome, if the states of the targets do not show it."""
+        """Overrides the reported outcome if the rollout was refused or interrupted."""
 
     @property
     def has_started(self) -> bool:
@@ -73,7 +73,7 @@ class RolloutProgress:
 
     @property
     def counted(self) -> list[str]:
-        """The targets that count toward the concurrency limit, the failure budget and the result, in order."""
+        """The targets that were not skipped or given up on, in plan order."""
         return [name for name, target in self.targets.items() if target.counts]
 
     @property
@@ -87,7 +87,10 @@ class RolloutProgress:
         return {name: target.conflict for name, target in self.targets.items() if target.conflict}
 
     def may_serve(self, node: str) -> bool:
-        """Return whether to trust a node's advertised health: not if it is silent, absent or in another rollout."""
+        """Return whether to trust a node's advertised health.
+
+        Nodes that are unresponsive, down or busy with another rollout are not trusted.
+        """
         return node not in self.silent and (node not in self.targets or self.targets[node].may_serve)
 
     def find(self, phase: Phase) -> dict[str, str]:
@@ -101,7 +104,7 @@ class RolloutProgress:
         return sorted(targets, key=lambda target: ranks.get(target, 0))
 
     def move_last(self, target: str) -> None:
-        """Put a target behind all others."""
+        """Move a target to the end of the deploy order."""
         self.moved.pop(target, None)
         self.moved[target] = None
 
@@ -116,7 +119,7 @@ class RolloutProgress:
             self.targets[name].lose(status)
 
     def admit(self, nodes: Sequence[str]) -> None:
-        """Count these members as targets: newcomers, or targets that were absent."""
+        """Add new or returning hosts to the rollout."""
         self.plan = self.plan.extended(nodes)
         for node in nodes:
             self.targets.setdefault(node, self._make_target(node)).return_from(Phase.ABSENT)
@@ -171,11 +174,14 @@ class RolloutProgress:
         return self.plan.keeper if target in self.untagged else target
 
     def status(self, target: str) -> NodeStatus:
-        """Return a target's status, combining its reports with the driver's own observations."""
+        """Return the status of a target's deploy, combining the target's reports with what this command observed."""
         return self.targets[target].status
 
     def find_canaries(self) -> list[str]:
-        """Return the canaries: the first targets that serve the new release, or may do so after their run."""
+        """Return the canaries, which are the first targets in deploy order.
+
+        Targets that get no traffic or remain unhealthy after their deploy do not qualify.
+        """
         sick = set(filter(self._stays_sick, self.plan.targets[: self.plan.first_canary]))
         able = [name for name in self.in_order(self.counted) if not (name in sick or self.targets[name].is_unused)]
         return able[: self.plan.canary]
@@ -250,14 +256,14 @@ class RolloutProgress:
 
 
 class DriverHost(Protocol):
-    """The environment of a rollout driver: its clock, its view of the cluster, and storage for desired releases."""
+    """Gives a rollout command access to the clock, member list and stored releases."""
 
     token: int
-    """A random number that no other driver has."""
+    """A random ID that distinguishes concurrent rollout commands."""
     is_interrupted: bool
     """Whether the operator wants the rollout to stop."""
     doubt_kind: ProblemKind
-    """The kind of problem to report when the view may be stale. It determines the advice."""
+    """The kind of problem to report if the member list may be stale. It selects the fix suggested to the operator."""
 
     def wall_time(self) -> float:
         """Return the seconds since the epoch."""
@@ -266,7 +272,10 @@ class DriverHost(Protocol):
         """Return a snapshot of the members and their services. Each poll needs one, so it may be cached briefly."""
 
     def known_serial(self, name: str) -> int:
-        """Return the serial number of the desired release for this rollout name; 0 if the agent knows none."""
+        """Return the serial number of the release stored under `name`, or 0."""
 
     def keep(self, progress: RolloutProgress) -> tuple[ProblemKind, str]:
-        """Store the desired release on the members. Return a problem kind and an error, which is "" if verified."""
+        """Record in the key-value store that hosts should run this rollout's release.
+
+        Return (problem kind, error message). The message is "" only if the write was confirmed.
+        """

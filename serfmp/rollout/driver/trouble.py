@@ -21,11 +21,11 @@ class Sign(Enum):
     HELD = auto()
     """The rollout has stopped or paused, and blocks other rollouts with its name."""
     RUNNING = auto()
-    """A handler is still running. Only the rollout's report shows whether it is past the timeout."""
+    """A handler is still running, and may or may not have exceeded its timeout."""
     IN_SERVICE = auto()
     """The rollout is over, and hosts still serve its failed or aborted release."""
     OUT_OF_SERVICE = auto()
-    """The rollout is over, and left hosts down. The operator may have chosen to continue without them."""
+    """The rollout is over, but some hosts are still out of service. The operator may have accepted that."""
 
 
 class Trouble(NamedTuple):
@@ -42,7 +42,10 @@ def list_troubles(
     view: ClusterView,
     releases: Mapping[str, KeptRelease],
 ) -> Iterator[Trouble]:
-    """Yield the rollouts that may need attention: unfinished ones, then failed or aborted deploys from `rejected`."""
+    """Yield the rollouts that may need attention, starting with the unfinished ones.
+
+    `rejected` maps each node to its failed or aborted deploys.
+    """
     for summary in summaries:
         task = summary.task
         subject = f"rollout {task.id} of {task.name}"

@@ -1,10 +1,10 @@
-"""Runs the targets without orchestration, such as Serf agents, on behalf of `RolloutWindow`.
+"""Deploys to targets that lack the `orchestration` setting, such as Serf agents.
 
-Such a target stores nothing, and runs its handler for every query that it gets. So the driver first *marks* it as
-running on another node, the *keeper*. Only the first driver to do so sends the plain query, once. That driver also
-enforces the timeout and the health gate (`Target.observed`), and reports each state to the keeper.
+Such a target stores nothing, and runs its handler for every query. To prevent repeats, a rollout command first reserves
+the target on another node, the *keeper*. Only the command that wins the reservation sends the query, once. That command
+then watches the timeout and the target's health, and saves each status on the keeper.
 
-Without a keeper, the driver's own observations are all that is known of a target.
+Without a keeper, only the command knows the target's status.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from serfmp.rollout.steps import RolloutQuery, ask
 class UntaggedTargets:
     """Deploys to targets that lack rollout support, such as Serf agents, by sending them plain queries.
 
-    Another node, the keeper, stores their status. `on_reply` gets its responses.
+    Another node, the keeper, stores these targets' statuses. The keeper's responses are passed to `on_reply`.
     """
 
     def __init__(
@@ -38,7 +38,11 @@ class UntaggedTargets:
         self._keeper = progress.plan.keeper
 
     def next_query(self, slot: Slot, now: float, *, is_halted: bool) -> RolloutQuery | None:
-        """Return the query that is due, if any: to run the target's handler, or to store its status on another node."""
+        """Return the next query to send for the slot's target, or None if there is nothing to send now.
+
+        The query goes either to the target, to run its handler, or to the keeper (the node that stores the target's
+        status), to reserve the target, release it or update its status.
+        """
         target = self._progress.targets[slot.target]
         if observed := target.observed:
             is_stored = observed.state is target.stored.state
@@ -55,7 +59,7 @@ class UntaggedTargets:
         return self._mark(slot, NodeStatus(RunState.RUNNING, started=self._host.wall_time()), now)
 
     def observe(self, slot: Slot, now: float, *, is_halted: bool) -> None:
-        """Check whether a target that this driver started has timed out, or has passed or failed its health gate."""
+        """Update a deploying target's status from its health and the elapsed time."""
         target = self._progress.targets[slot.target]
         if (status := target.observed) is None:
             # With a keeper, the slot stays open until the keeper has taken the target back.
@@ -71,7 +75,10 @@ class UntaggedTargets:
             target.stored = target.observed or status
 
     def _judge_gate(self, slot: Slot, status: NodeStatus, now: float) -> None:
-        """Evaluate the health gate from the member's status and tags, because the target cannot report its checks."""
+        """Decide whether a target is healthy after its deploy.
+
+        Use gossip, because the target cannot report its checks.
+        """
         if slot.gate_at is None:
             slot.gate_at = now
         trouble = self._health.find_trouble(slot.target) if self._task.gate else ""

@@ -1,20 +1,21 @@
-"""The step that runs the targets of a rollout: order, window, canaries and the failure budget.
+"""Schedules a rollout's targets, enforcing the deploy order, the concurrency limit, canaries and the failure limit.
 
-A target gets a *slot* only after all earlier targets have had a slot, and only while fewer than `parallel` slots
-are open. A slot closes when its target has finished. Since order and number are fixed in the plan, and a finished node
-stays finished, any number of drivers together respect the limit without coordinating. After the soak, all canaries get
-a slot again, to confirm that they still respond.
+A target holds a *slot* while it deploys. Slots are handed out in plan order, and at most `parallel` are open at a time.
+Several commands can drive one rollout without coordinating, because they share the plan and a finished node stays
+finished. After the -soak period, each canary gets a slot again, to confirm that it still responds.
 
-A target with orchestration is polled by repeating its start request. `untagged` runs the others.
+The start request is idempotent, and doubles as a status poll. The `untagged` module handles targets that have
+orchestration disabled.
 
-The driver's view of the cluster (`target_health`) can delay a start; in a rollback it can also change the order. A
-target that disappears counts as failed only if its handler may have started, or if -node names it.
+Unhealthy hosts (`target_health`) can delay the next deploy, and in a rollback can also change the order. A target that
+disappears counts as failed only if its handler may have started, or if the operator selected it by name.
 
-A target that is busy with another rollout gives up its slot (`deferrals`). Once it is free, it goes last, or next if it
-is down or must be rolled back. A rollback has its own rule for the size of the window (`rollback`).
+A target that is busy with another rollout gives up its slot (`deferrals`), and later rejoins the end of the queue. It
+goes to the front instead during a rollback, or if its services are down. Rollbacks have their own concurrency limit
+(`rollback`).
 
-After a *halt* no slot opens, and the step ends when the open slots have closed. Their polls cannot start a run then,
-and withdraw the drains that still wait.
+After a *halt*, no more deploys start, and targets that are still draining are put back into service. Scheduling ends
+once the running deploys have finished.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ from serfmp.text.plurals import counted
 class RolloutWindow:
     """Runs a rollout's unfinished targets, a limited number at a time.
 
-    The nodes must already have the plan, and `progress` their replies.
+    The nodes must already have the plan, and `progress` must contain their replies.
     """
 
     def __init__(self, progress: RolloutProgress, host: DriverHost) -> None:
@@ -81,9 +82,12 @@ class RolloutWindow:
         self._looked_at = -math.inf
         self._deferrals = Deferrals(progress, self._on_reply)
         self._blocked_at: dict[str, float] = {}
-        """For each kind of obstacle: since when it has blocked the next target while no other target was running."""
+        """When the rollout began to stall with no target running, keyed by the cause."""
         self._soak_ends: float | None = None
-        """When the canaries' observation period ends: None before it begins, infinite from their final poll on."""
+        """When the canaries' observation period (`-soak`) ends.
+
+        None until the period begins, and set to infinity once it is over.
+        """
         # An earlier driver may have soaked the canaries. Their states do not show that, but two other things do: a
         # later target has started, or the nodes have stored the pause that follows the soak.
         end = self._canaries_end
@@ -97,12 +101,12 @@ class RolloutWindow:
         self._is_before_pause = self._task.pause and (has_open_canaries or is_pause_ahead)
         self.is_halted = False
         self._is_explained = False
-        """Whether the rollout halted because of a problem, rather than only on request."""
+        """Whether a problem was reported as the reason for halting."""
         self.is_blocked = False
-        """Whether the rollout halted because a start would take a service down, or the agent's view may be stale."""
+        """Whether the rollout halted because the next deploy would cause an outage, or the member list may be stale."""
 
     def advance(self, now: float) -> bool:
-        """Process finished targets and schedule the next ones. Return whether this step is over."""
+        """Process finished targets and schedule the next ones. Return True when nothing is left to do."""
         self._health.look(self._host.view(), now)
         # Targets that an earlier driver has started are still busy, and take their places in the window.
         if self._now == -math.inf:
@@ -142,14 +146,14 @@ class RolloutWindow:
         return query or (None if self.is_halted else self._deferrals.next_query(self._health.view, self._slots, now))
 
     def admit(self, targets: Sequence[str]) -> None:
-        """Queue more targets, already added with `RolloutProgress.admit`. A finished window can then be run again."""
+        """Queue more targets, even if all earlier targets have finished. Call `RolloutProgress.admit` first."""
         self._plan = self._progress.plan
         self._number_targets()
         self._queue.extend(self._find_startable(targets))
         self._health.admit(targets)
 
     def find_fallen_canaries(self) -> list[str]:
-        """Return the canaries that passed, then turned unhealthy, and can be drained; none after the canary stage."""
+        """Return the canaries to drain because they turned unhealthy before the other targets began deploying."""
         if self._is_past or not self._task.drain:
             return []
         fallen = [name for name in self._canaries if self._targets[name].stored.verified]
@@ -173,7 +177,10 @@ class RolloutWindow:
         self._positions = {name: position for position, name in enumerate(self._progress.in_order(self._plan.targets))}
 
     def _recall_order(self) -> None:
-        """Find the canaries, restoring an earlier driver's order: an unstarted canary that was overtaken goes last."""
+        """Reconstruct the deploy order when resuming a rollout.
+
+        A canary that is still waiting although later targets have started must have been postponed, so it goes last.
+        """
         progress = self._progress
         while True:
             self._number_targets()
@@ -191,7 +198,7 @@ class RolloutWindow:
 
     @property
     def _canaries_end(self) -> int:
-        """The position after the last canary."""
+        """The index just past the last canary in the deploy order."""
         if len(self._canaries) < self._plan.canary:
             return len(self._plan.targets)
         return self._positions[self._canaries[-1]] + 1 if self._canaries else 0
@@ -215,7 +222,7 @@ class RolloutWindow:
         return self._health.view.find_absent([target]).get(target)
 
     def _defer(self, slot: Slot, now: float) -> bool:
-        """Move a target to the end of the order if it cannot start now. Return whether it was moved."""
+        """Move a target to the end of the deploy queue if it cannot start now. Return whether it was moved."""
         progress, target = self._progress, slot.target
         if self.is_halted or slot.state is not RunState.WAITING or target in progress.untagged:
             return False
@@ -244,7 +251,7 @@ class RolloutWindow:
                 self._number_targets()
 
     def _wait_for_deferred(self, now: float) -> None:
-        """Wait for the deferred targets, which are all that is left."""
+        """Wait a limited time for busy or unresponsive targets. Called once all other targets have finished."""
         progress, deferred = self._progress, self._deferred
         if self._deferrals.has_free:
             return
@@ -309,7 +316,7 @@ class RolloutWindow:
         return True
 
     def _wait_for(self, cause: str, obstacle: str, seconds: float, now: float, kind: ProblemKind) -> bool:
-        """Halt the rollout if `obstacle` persists for `seconds` while no target is running. Always return False."""
+        """Return False to delay the next deploy. Halt the rollout once it has stalled for `seconds`."""
         if self._slots:
             return False
         if self._has_waited(cause, seconds, now):
@@ -324,7 +331,7 @@ class RolloutWindow:
         return now >= self._blocked_at.setdefault(cause, now) + seconds
 
     def _is_soaking(self, now: float) -> bool:
-        """Return whether the canaries, which have finished, must stay healthy for longer."""
+        """Return whether the deployed canaries are still in their observation period (`-soak`)."""
         if self.is_soaked:
             return False
         if self._soak_ends is None:
@@ -414,7 +421,7 @@ class RolloutWindow:
         return patience
 
     def _is_gone(self, slot: Slot, status: str, now: float) -> bool:
-        """Return whether to continue without a target that is down or has left. If so, mark it absent or `unknown`."""
+        """Return whether to give up on a target that is down or has left, and record that decision."""
         # A failed member may only be partitioned. Its handler then runs after the drain, and may still succeed.
         has_left = status != "failed"
         is_untouched = slot.state is RunState.WAITING and slot.started_at == -math.inf
@@ -452,7 +459,7 @@ class RolloutWindow:
             self._halt(f"{nodes} failed, which exceeds -max-failures={self._plan.max_failures}")
 
     def _judge_drains(self) -> None:
-        """Halt if a target that is about to run its handler now has a service's last passing instance."""
+        """Halt the rollout if a target is about to take down a service's last passing instance."""
         if self.is_halted or self._progress.force:
             return
         # Also with a stale view: that is what one of two hosts has when the other dies. A driver that is partitioned
@@ -542,7 +549,10 @@ class RolloutWindow:
         return all(now < self._slots[target].responded_at + SILENCE for target in targets)
 
     def _query_finished(self, now: float) -> RolloutQuery | None:
-        """Poll targets that look unhealthy. If no slot is open, poll the canaries or first target as a keepalive."""
+        """Return a status query for targets that look unhealthy.
+
+        Between deploys, query anyway, so that nodes know this command is alive.
+        """
         if self.is_halted or now < self._looked_at + POLL:
             return None
         nodes = self._health.unsure

@@ -1,6 +1,6 @@
-"""A node's side of a rollout. It imports nothing from the driver.
+"""A node's side of a rollout. Never imports the `driver` package.
 
-`requests` answers the driver, using `last_runs` for listings. `runs` performs the drain, handler and health gate
-through `run_host`, saving each state in `run_store` first. `registered` checks registered instances. `declared` lists
-the required services, and `expected` infers others. `catch_up` installs the desired release without a driver.
+`requests` answers rollout commands, using `last_runs` for listings. `runs` performs each deploy through `run_host`,
+saving every state in `run_store` first. `registered` checks the health of registered instances. `declared` and
+`expected` determine which services should be running. `catch_up` installs releases that the node missed.
 """

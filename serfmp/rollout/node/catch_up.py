@@ -1,16 +1,17 @@
-"""Brings a node to the desired releases (`serfmp.rollout.kept`), without a command.
+"""Automatically installs releases (`serfmp.rollout.kept`) that a node missed.
 
-A node is *behind* if it matches a release, and its last run of that name is older. It then makes a run like that of a
-rollout (`runs`), with an ID of its own for each attempt. A rollout that starts the node has priority.
+A node is *behind* if it matches a release's filters, and has run neither that release nor a later rollout of the same
+name. It then deploys the release to itself, with a new ID for each attempt. An operator's rollout takes priority.
 
-A node that serves nothing starts immediately. Any other needs its *turn*, and asks the other matching nodes twice:
+A node that serves nothing starts immediately. Serving nodes take turns, by polling their peers in two phases:
 
-1. As `queued`. It waits for each node that catches up or has failed to, for a rollout that is under way, and for queued
-   nodes with a lower name. Meanwhile it asks only these again.
-2. As `claimed`, which makes all others wait. So of two nodes that reach each other, at most one begins.
+1. While `queued`, a node waits for active rollouts, for peers whose install is running or failed, and for queued peers
+   whose names sort first. It polls only the peers that it is waiting for.
+2. It then becomes `claimed`, which blocks the others, and polls again. Barring a partition, two nodes never begin
+   together.
 
 A new or rebooted (*arriving*) node has no traffic yet, so it skips the queue if up-to-date nodes offer its services. It
-checks only once: if there are none, it will soon get traffic, so it queues like any serving node.
+looks for such nodes only once. If it finds none, it queues like any serving node, because it will soon get traffic.
 
 A failed attempt leaves the node drained, unless it has the last healthy instance of a service.
 """
@@ -56,34 +57,46 @@ from serfmp.rollout.steps import Gather, RolloutQuery
 from serfmp.rollout.texts import describe_conflict, names
 
 LOOK_EVERY: Final = 0.5
-"""Seconds between checks on a node that is behind or busy. Other nodes check only when something changes."""
+"""Seconds between checks for a release to install, while the local node is outdated or busy."""
 
 ARRIVAL_POLL: Final = 0.1
-"""Seconds between checks on a new or rebooted host. Short, because it serves the wrong release in the meantime."""
+"""Seconds between update checks on a freshly booted host.
+
+Kept short, because the host may be serving an old release.
+"""
 
 ARRIVAL_TIME: Final = 5.0
-"""Seconds after its first key-value store sync during which a new host is assumed to receive no traffic."""
+"""Seconds after its first key-value sync during which a new host presumably gets no traffic.
+
+Meanwhile, the host may install a release without waiting for other hosts.
+"""
 
 RETRY: Final = 10.0
-"""Seconds until a failed attempt is repeated, doubled for each further failure."""
+"""Seconds before a node retries a failed automatic install. The delay doubles with each failure."""
 
 RETRY_LIMIT: Final[Annotated[int, Bound("the pause does not grow further")]] = 60
-"""Maximum seconds between two attempts of a node to catch up with a desired release."""
+"""Maximum seconds that a node waits before retrying a failed automatic install of a release."""
 
 RESPONSE_RATE: Final = 20
-"""Maximum responses per second that a node's polling causes while it waits for its turn."""
+"""Peer responses per second that a node aims to stay under while it polls for its turn to install a release."""
 
 TURN_PAUSE: Final = 1.0
-"""Seconds between a waiting node's polls, for each node ahead of it. No node catches up faster than this."""
+"""Seconds added to a waiting node's poll interval for each node ahead of it in the install queue.
+
+No node finishes its turn faster than this.
+"""
 
 RUN_TIMEOUT: Final = 600.0
-"""Timeout of a catch-up attempt in seconds. It matters only to a command that resumes the attempt."""
+"""Seconds that `serfmp rollout -resume` waits for an automatic install. The installing node itself never times out."""
 
 _UNSETTLED: Final = frozenset({HostState.WAITING, HostState.RUNNING, HostState.FAILED})
 
 
 class KeptHost(Protocol):
-    """The agent's view of the cluster. It calls `CatchUp.look` when releases, handlers or the local member change."""
+    """Lets `CatchUp` read cluster state and query peers.
+
+    Call `CatchUp.look` whenever the `releases` property, the handlers or the local member change.
+    """
 
     @property
     def releases(self) -> Mapping[str, KeptRelease]:
@@ -96,7 +109,7 @@ class KeptHost(Protocol):
         """Return a snapshot of the members and their services."""
 
     def values_doubt(self) -> str:
-        """Return why the agent's desired releases may be stale; "" if they are current."""
+        """Return why the key-value store may be stale; "" if it is current."""
 
     def seconds_in_cluster(self) -> float:
         """Return the seconds since the key-value store was first synchronized: 0 until then, infinite if unknown."""
@@ -111,22 +124,28 @@ class _Effort:
 
     release: str
     is_arriving: bool = False
-    """Whether the host is new or rebooted, lacks the release, and may yet get to skip the queue for catching up."""
+    """Whether the host has just booted without the release.
+
+    Such a host has no traffic yet, so it skips the install queue if up-to-date peers provide its services.
+    """
     obstacle: str = ""
-    """Why the node has not started, as a phrase that follows its name."""
+    """Why the node is not installing the release yet, as a phrase such as "is waiting for web1"."""
     place: Place = Place.NONE
     round: Gather | None = None
     ahead: Collection[str] = ()
-    """The nodes that were ahead of this one in the last round. While there are any, only they are polled."""
+    """The peers ahead of this node in the install queue. While there are any, this node polls only their progress."""
     ask_at: float = -math.inf
     failed_run: str = ""
     pause: float = RETRY
     retry_at: float = -math.inf
     is_starting: bool = False
     has_undrained: bool = False
-    """Whether the drain left by the last failed attempt was lifted, so that any remaining drain is unrelated."""
+    """Whether the node has already tried to return to service since its last failed install.
+
+    If so, any remaining drain belongs to someone else.
+    """
     served: Collection[str] = field(default_factory=tuple)
-    """The services that passed at the start of the present attempt."""
+    """The services that were healthy when the current install attempt began."""
 
 
 class CatchUp:
@@ -147,7 +166,7 @@ class CatchUp:
         return release.serial if release else 0
 
     def standings(self) -> tuple[Standing, ...]:
-        """Return the node's progress toward each desired release that applies to it."""
+        """Return the node's progress in installing each release that it should run."""
         return tuple(filter(None, map(self._assess, self._cluster.releases.values())))
 
     def retry_now(self) -> None:
@@ -157,7 +176,10 @@ class CatchUp:
         self.look()
 
     def look(self) -> None:
-        """Reconcile the node with the desired releases, and schedule another check while it is behind."""
+        """Take the next step toward installing any releases that the node missed.
+
+        The call repeats on a timer until the node is up to date.
+        """
         releases = self._cluster.releases
         for release in releases.values():
             self._end_superseded(release)
@@ -182,7 +204,10 @@ class CatchUp:
         self.look()
 
     def _arrives(self, name: str) -> bool:
-        """Return whether the host is new or has just booted, as opposed to serving traffic through an agent restart."""
+        """Return whether the host is new or has just booted, and so has no traffic yet.
+
+        A host whose agent merely restarted may still have traffic.
+        """
         last = self._store.find_last(name)
         has_stayed_up = last and last.boot and last.boot == self._host.boot
         return not has_stayed_up and self._cluster.seconds_in_cluster() < ARRIVAL_TIME
@@ -193,7 +218,10 @@ class CatchUp:
     # --- what a release says about the time before it -----------------------------------------------------------------
 
     def _end_superseded(self, release: KeptRelease) -> None:
-        """Locally abort unfinished rollouts older than `release`. This node missed their end, and may never be told."""
+        """Abort this node's unfinished rollouts that predate `release`.
+
+        The node missed the requests that ended those rollouts, and nobody may ever resend them.
+        """
         for run in list(self._store.find_named(release.name)):
             if not (run.task and run.is_open) or run.state in ACTIVE or not self._predates(run, run.task, release):
                 continue
@@ -203,7 +231,10 @@ class CatchUp:
                 self._store.change(run.id, _abort, lambda _error: None)
 
     def _notice_exclusion(self, release: KeptRelease) -> None:
-        """If `release` excludes this node, stop reporting the node's previously deployed services as missing."""
+        """Stop treating this node's vanished services as crashed if `release` excludes the node.
+
+        The exclusion suggests that the operator no longer wants those services here.
+        """
         own, last = self._cluster.own(), self._store.find_last(release.name)
         if not (own and last and last.task and last.expected) or last.state is not RunState.OK:
             return
@@ -246,12 +277,12 @@ class CatchUp:
         return HostState.WAITING, effort.obstacle or "is about to catch up"
 
     def _is_rebuilt(self, release: KeptRelease) -> bool:
-        """Return whether this is a new host that reuses a skipped target's name: it has no runs except catch-ups."""
+        """Return whether the operator skipped this host mid-rollout, and its disk was apparently wiped afterward."""
         has_history = any(run.task and not run.task.catches_up for run in self._store.stored.values())
         return self._host.name in release.given_up and not has_history
 
     def _judge_run(self, release: KeptRelease, last: StoredRun, task: RolloutTask) -> tuple[HostState, str] | None:
-        """Return the host state and detail that follow from the last run; None if the node is behind."""
+        """Derive the host's (state, explanation) from its last run. Return None if it needs to install `release`."""
         if last.state in ACTIVE:
             if task.catches_up:
                 return HostState.RUNNING, f"is catching up: {last.state}"
@@ -275,7 +306,7 @@ class CatchUp:
     # --- the turn -----------------------------------------------------------------------------------------------------
 
     def _pursue(self, release: KeptRelease, standing: Standing, effort: _Effort) -> None:
-        """Take the next step toward the desired release: wait, queue behind other nodes, or start the run."""
+        """Start installing `release`, unless the node must still wait."""
         now, has_failed = self._host.now(), standing.state is HostState.FAILED
         if effort.is_starting:  # the run is not on the disk yet, so a second one would begin
             return
@@ -310,13 +341,16 @@ class CatchUp:
             self._begin(release, effort, has_failed=has_failed)
 
     def _find_own(self, release: KeptRelease, state: ServiceState) -> list[str]:
-        """Return the node's services that are in this state, and that a run may take down."""
+        """Return the local services in the given `state` that installing `release` may interrupt."""
         own = self._cluster.own()
         states = services_of(own) if own else {}
         return [name for name in states if states[name] is state and release.service in {"", name}]
 
     def _restore_last_instance(self, release: KeptRelease, effort: _Effort, now: float) -> None:
-        """End the drain of a failed attempt if a service is healthy here, and passes nowhere else."""
+        """Put this node back into service after a failed install, if the alternative is an outage.
+
+        That is the case when a service still works here, and on no other host.
+        """
         last, drained = self._store.find_last(release.name), self._find_own(release, ServiceState.DRAINING)
         if not (drained and last and last.task and last.task.catches_up and last.state in FAILURES):
             effort.has_undrained = False
@@ -328,7 +362,10 @@ class CatchUp:
                 self._host.drain(last.task, False, lambda _error: None)  # it takes effect even if the disk fails
 
     def _find_obstacle(self, release: KeptRelease, served: Collection[str]) -> str:
-        """Return why the node cannot catch up now even if it is its turn; "" if it can."""
+        """Return what blocks installing `release`: another rollout, a stale view, or the risk of an outage.
+
+        Return "" if none does. The node may then still have to wait for its turn.
+        """
         if self._is_driven(release.name):
             return "is waiting for the current rollout to finish"
         if conflict := self._runs.find_conflict(self._make_task(release)):
@@ -344,13 +381,16 @@ class CatchUp:
         return find_last_instance(self._cluster.view(), self._host.name, served) if spares_last_instance else ""
 
     def _does_harm(self, task: RolloutTask) -> bool:
-        """Return whether a catch-up attempt is outdated, or would now take down the last passing instance."""
+        """Return whether to cancel an automatic install because its release is outdated or it would cause an outage."""
         if not self._is_for(task.name, task.catches_up):
             return True
         return bool(self._find_last_instance(self._cluster.releases[task.name], self._efforts[task.name].served))
 
     def _ask_peers(self, release: KeptRelease, effort: _Effort, now: float) -> Gather:
-        """Start or continue a round of polling the peers, and return it. `effort.round` is None once it is over."""
+        """Ask the peers whether they have installed `release`. Return the `Gather` that collects their replies.
+
+        Call repeatedly until `effort.round` is None.
+        """
         if effort.round is None:
             peers = set(tagged_members(release.select(self._cluster.view().members))) - {self._host.name}
             effort.round = Gather([ListRuns(release.name)], sorted(peers.intersection(effort.ahead) or peers))
@@ -363,7 +403,7 @@ class CatchUp:
         return gather
 
     def _is_spare(self, release: KeptRelease, effort: _Effort, served: Collection[str], now: float) -> bool:
-        """Poll the peers. Return whether each `served` service is healthy on a peer with this or a later release."""
+        """Poll the peers, and return whether healthy, up-to-date peers already provide every service in `served`."""
         replies = self._ask_peers(release, effort, now).replies
         effort.is_arriving = effort.round is not None
         up_to_date = [
@@ -375,7 +415,7 @@ class CatchUp:
         return all(find_serving(self._cluster.view(), service).intersection(up_to_date) for service in served)
 
     def _has_turn(self, release: KeptRelease, effort: _Effort, now: float, *, has_failed: bool) -> bool:
-        """Continue polling the other nodes. Return whether it is this node's turn to catch up."""
+        """Ask the peers for their progress, and return whether it is this node's turn to install `release`."""
         if now < effort.ask_at:
             return False
         effort.place = max(effort.place, Place.QUEUED)
@@ -460,12 +500,12 @@ class CatchUp:
         )
 
     def _is_overtaken(self, release: KeptRelease, last: StoredRun | None) -> bool:
-        """Return whether a run newer than `last` started here while the catch-up attempt waited for the disk."""
+        """Return whether another deploy started after `last`, while the node was preparing to install `release`."""
         newest = self._store.find_last(release.name)
         return newest is not None and newest.serial > (last.serial if last else 0)
 
     def _forget_attempts(self, release: KeptRelease) -> None:
-        """Delete failed attempts so that they do not fill the store. Keep the first, which shows what failed before."""
+        """Delete old install attempts to save space. Keep the first, which records the services' original health."""
         attempts = [run for run in self._store.stored.values() if run.task and run.task.catches_up == release.id]
         first = next((run for run in attempts if run.state is not RunState.WAITING), None)
         for run in attempts:

@@ -23,17 +23,20 @@ class DeclaredServices:
         self._host = host
 
     def find_exact(self) -> set[str]:
-        """Return the services that must exist by configuration: those in `expected_services` or with a `ttl` check."""
+        """Return the services that the configuration requires: those in `expected_services` or with a `ttl` check."""
         return {*self._host.declared(), *(one.service for one in self._host.registered() if one.is_configured)}
 
     def find_missing(self) -> dict[str, str]:
-        """Return the declared services that fail because they have no instance, each with the reason."""
+        """Map each undrained service in `expected_services` that has no instance to an error message."""
         wanted = self._find_wanted()
         offered = set(self._host.services() if wanted else ())
         return {name: NO_INSTANCE for name in wanted if name not in offered}
 
     def announce(self, guessed: Iterable[MissingService]) -> None:
-        """Announce that the declared and `guessed` services should run here. Absent declared ones count as failing."""
+        """Tell the cluster which services should be running on this node.
+
+        `guessed` lists services inferred from past deploys. The configuration takes precedence.
+        """
         declared = [MissingService(name, "", Disappearance.IN_RUN) for name in self._find_wanted()]
         exact = self.find_exact()
         self._host.expect((*(one for one in guessed if one.name not in exact), *declared)[-INSTANCES_LIMIT:])

@@ -1,14 +1,14 @@
-"""Remembers the registered services deployed to this node, so that rollouts still select it after they crash.
+"""Remembers the registered services deployed to this node, so that a crash does not hide the node from rollouts.
 
-A deploy *expects* the registered services that it gates. The last run of each name stores them, and the next run
-inherits them. While an expected service has no instance, the node announces it as missing
+A service becomes *expected* once a deploy checks its health. The list is saved with each deploy, and inherited by the
+next deploy that uses the same handler. While an expected service has no instance, the node announces it as missing
 (`serfmp.model.services.missing`), and health gates wait for it.
 
-Without -service, a node cannot know which of its services a deploy is about. It is certain of those that it has seen
-restart during a run. The others may be unrelated, or belong to another rollout name.
+Without -service, a node cannot know which of its services a deploy is about. A service that restarted while the handler
+ran certainly belongs to the deploy. Any other service may be unrelated, or be deployed by a different handler.
 
-A crash looks like a deliberate stop. So the expectation weakens with each sign that nobody wants the service here:
-see `Expectation`. It is restored when an instance appears.
+A crash looks like a deliberate stop. `Expectation` therefore records how sure the node is that a stopped service is
+still wanted. A new instance resets that value.
 
 Do not add to these heuristics. They never apply to a service that the configuration names (`declared`).
 """
@@ -38,7 +38,10 @@ class ExpectedServices:
         self._declared = declared
 
     def review(self) -> None:
-        """Update the expected services after a change to the registrations, the drains, the handlers or a run."""
+        """Recompute which services should be running here.
+
+        Call when registrations, drains, handlers or deploys change.
+        """
         self._announce()
         for run, task in self._find_last_runs():
             present, failing = self._host.services(), find_shortages(self._host.registered(), {})
@@ -56,7 +59,7 @@ class ExpectedServices:
             )
 
     def weaken(self, rollout: str, services: Collection[str], expectation: Expectation) -> None:
-        """Record that a rollout of this name proceeded without the node. Services with an instance are unaffected."""
+        """Downgrade any stopped `services` to `expectation`, because `rollout` excluded this node."""
         absent = set(services).difference(self._host.services())
         for run, task in self._find_last_runs():
             if task.name == rollout:
@@ -68,7 +71,7 @@ class ExpectedServices:
             self._change(run, {name: max(least, run.expected[name]) for name in absent.intersection(run.expected)})
 
     def find_missing(self, task: RolloutTask) -> list[str]:
-        """Return the expected services that this task concerns, and that have no instance."""
+        """Return the previously deployed services that `task` covers but that have no instance."""
         expected = {
             name
             for run, other in self._find_last_runs()
@@ -80,13 +83,16 @@ class ExpectedServices:
         return sorted(expected.difference(self._host.services(), self._declared.find_exact()))
 
     def begin(self, run: StoredRun, task: RolloutTask) -> StoredRun:
-        """Return a starting `run` with its expected services set: the previous run's, plus those now present."""
+        """Return a copy of `run` that lists the services that should be running after the deploy.
+
+        These are the previous deploy's services, plus those registered now.
+        """
         last = self._store.find_last(task.name) or run
         expected = _renew(last.expected, [name for name in self.find_missing(task) if name in last.expected])
         return self._add_present(replace(run, expected=expected, restarted=last.restarted), task)
 
     def succeed(self, run: StoredRun, task: RolloutTask, verified: Collection[str]) -> StoredRun:
-        """Return a successful `run` with updated expected services: its handler may have removed or renamed some."""
+        """Return a copy of `run` that reflects any services that its successful handler added or removed."""
         there = {*self._find_registered(), *verified}.intersection(run.expected)
         # In an emergency, -gate=0 only means that nobody waits for the application.
         if task.gate or not task.rollback:
@@ -97,14 +103,17 @@ class ExpectedServices:
         return self._add_present(run, task)
 
     def fail(self, task: RolloutTask) -> None:
-        """After a failed run, mark the services that it broke but that other rollouts deployed as `TAKEN_DOWN`."""
+        """Record the services that a failed rollout, such as an OS patch, broke as a side effect."""
         run = self._store.get(task.id)
         healthy = set(self._host.services()).difference(find_shortages(self._host.registered(), {}))
         down = _find_at_stake(run).difference(healthy, self._find_own(run))
         self._replace(down, Expectation.DEPLOYED, Expectation.TAKEN_DOWN)
 
     def retire_removed(self, task: RolloutTask, earlier: Sequence[StoredRun]) -> None:
-        """Stop expecting, under any rollout name, the services that a successful run or its `earlier` tries removed."""
+        """Record which services a successful run or its `earlier` attempts stopped on purpose.
+
+        Later rollouts would otherwise treat those services as crashed.
+        """
         run = self._store.get(task.id)
         removed = set(filter(task.covers, run.offered)).difference(run.failing, run.expected)
         if not task.gate and task.installs_release:
@@ -126,7 +135,7 @@ class ExpectedServices:
         return replace(run, expected=expected, restarted=tuple(name for name in run.restarted if name in known))
 
     def _find_own(self, run: StoredRun) -> dict[str, Expectation]:
-        """Return the expected services of a run, except those known to be unrelated to it."""
+        """Return the services that this run's handler probably deploys, judging by which ones it restarts."""
         if run.task and run.task.service:
             return run.expected
         certain = {name for other, task in self._find_last_runs() for name in (*other.restarted, task.service)}
@@ -142,7 +151,7 @@ class ExpectedServices:
         return [one.service for one in self._host.registered() if one.service not in exact]
 
     def _find_last_runs(self) -> Iterator[tuple[StoredRun, RolloutTask]]:
-        """Yield each rollout name's last run, oldest first, if that run expects services and still has a handler."""
+        """Yield the latest run of each configured handler, oldest first. Skip runs with no expected services."""
         for run in list(self._store.stored.values()):
             if run.task and run.expected and self._store.is_last(run) and self._has_handler(run.task.name):
                 yield run, run.task
@@ -187,7 +196,7 @@ class ExpectedServices:
         self._declared.announce(services)
 
     def _find_restarting(self, announced: Collection[MissingService]) -> Iterator[MissingService]:
-        """Yield the services that vanished during any run still in progress, so that deploys count them as down."""
+        """Yield the services that vanished during an ongoing rollout, so that they count as down."""
         known = {one.name for one in announced if one.since is Disappearance.IN_RUN}.union(self._host.services())
         for run in self._store.stored.values():
             if run.task and run.state in {RunState.RUNNING, RunState.CHECKING}:
@@ -196,17 +205,20 @@ class ExpectedServices:
 
 
 def _renew(expected: dict[str, Expectation], services: Iterable[str]) -> dict[str, Expectation]:
-    """Return `expected` with `services` set to `DEPLOYED`. `TAKEN_DOWN` entries are kept, because the run may fail."""
+    """Return a copy of `expected` with `services` reset to `DEPLOYED`, except those marked `TAKEN_DOWN`.
+
+    Those services count as broken until they recover, because the new run may fail too.
+    """
     return expected | {name: min(expected.get(name, Expectation.DEPLOYED), Expectation.DEPLOYED) for name in services}
 
 
 def _find_at_stake(run: StoredRun) -> set[str]:
-    """Return the services that were up before a run, and must pass its health gate."""
+    """Return the services that were healthy before a deploy, and must be healthy afterward."""
     return set(filter(run.task.covers, run.offered)).difference(run.failing) if run.task and run.task.gate else set()
 
 
 def _find_unrepaired(runs: Sequence[StoredRun]) -> set[str]:
-    """Return the services that failed runs may have broken and no later run repaired. `runs` are newest first."""
+    """Return the services that may still be broken as a result of a failed run. Pass `runs` newest first."""
     services: set[str] = set()
     for run in reversed(runs):
         if run.state in FAILURES:

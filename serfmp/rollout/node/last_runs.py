@@ -10,7 +10,7 @@ from serfmp.rollout.messages import FAILURES, VERDICT_ABORTED, LastRun, RolloutT
 from serfmp.rollout.node.run_store import RunStore, StoredRun
 
 LAST_RUNS_LIMIT: Final[Annotated[int, Bound("the names that ran longest ago are left out")]] = 16
-"""Maximum number of rollout names for which the web UI shows the release of one host."""
+"""Maximum number of releases that the web UI shows per host. A host reports one release per rollout name."""
 
 
 def list_last_runs(store: RunStore, name: str) -> tuple[LastRun, ...]:

@@ -1,8 +1,8 @@
-"""Checks a node's registered service instances during a rollout's health gate, and for failures afterward.
+"""Checks that a node's registered service instances become healthy after a deploy, and that they stay healthy.
 
-A deploy may replace an instance by one with another ID, and the old one may stay registered until its check has it
-removed. So instances are counted, not named: a service needs as many healthy instances as it had at the start, and at
-least one. A critical instance from before the start is then a *leftover*, which gets no traffic and does no harm.
+A deploy may register a new instance ID while the old one lingers until it is deregistered automatically. So instances
+are compared by count: a service needs as many healthy instances as before the deploy, and at least one. An old
+critical instance is then a harmless *leftover*, which gets no traffic.
 
 Like a drain, maintenance mode says nothing about health, and is ignored.
 """
@@ -18,16 +18,16 @@ from serfmp.text.plurals import counted
 
 
 class InstanceHealth(msgspec.Struct, frozen=True):
-    """A registered instance of the local node."""
+    """The health of a service instance registered on this node."""
 
     service: str
     id: str
     failure: str = ""
     """Why the instance is critical; empty if it is not."""
     unverified: str = ""
-    """Why the instance's checks have not confirmed its health since the handler ran; empty if they have."""
+    """Why the instance has not been confirmed healthy since the deploy. Empty once confirmed."""
     is_configured: bool = False
-    """Whether it is a configured service with a `ttl` check."""
+    """Whether the instance comes from a service with a `ttl` check in the agent's configuration."""
 
 
 def count_healthy(instances: Iterable[InstanceHealth]) -> dict[str, int]:
@@ -52,9 +52,9 @@ def find_shortages(instances: Iterable[InstanceHealth], before: Mapping[str, int
 def find_obstacles(
     instances: Collection[InstanceHealth], before: Mapping[str, int], former_ids: Collection[str]
 ) -> dict[str, str]:
-    """Return the services that do not pass the health gate yet, with reasons.
+    """Return the services that are not yet healthy after a deploy, with reasons.
 
-    `before` and `former_ids` are the healthy instance counts and the instance IDs from before the run.
+    `before` holds the pre-deploy counts of healthy instances, and `former_ids` the pre-deploy instance IDs.
     """
     reasons: dict[str, str] = {}
     for one in instances:

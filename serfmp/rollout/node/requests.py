@@ -1,13 +1,14 @@
-"""Answers drivers' requests, as a target and as the *keeper* of the statuses of targets without orchestration.
+"""Handles the requests that rollout commands (*drivers*) send to a node.
+
+Besides deploying, the node may be the *keeper*, which stores statuses for targets that have orchestration disabled.
 
 Three rules make any number of drivers safe, without a leader:
 
-- A claim reserves the handler's name for one ID. Two rollouts of the same name with a common target cannot both get all
-  their claims.
-- A node starts once for an ID, and never after the ID has ended (`runs`). It also remembers the end of
-  an ID that it does not know, because the claim may still be on its way.
-- The first driver to mark a target without orchestration as running owns it, and alone sends it the query. If that
-  driver stops reporting, the keeper waits for the timeout and then stores `unknown`.
+- A node accepts only one rollout per handler at a time, so two rollouts of the same name cannot share a target.
+- A node runs each rollout at most once, and never after the rollout has ended (`runs`). It records an end request even
+  for an unknown rollout, because the plan may still be on its way.
+- Only the first driver to reserve a target on the keeper may deploy to that target. If that driver stops reporting, the
+  keeper waits for the timeout and then stores `unknown`.
 """
 
 from __future__ import annotations
@@ -68,13 +69,13 @@ Respond = Callable[[Reply], None]
 
 
 class Releases(Protocol):
-    """The desired releases that the node knows (`catch_up`)."""
+    """Read access to the releases that `-keep` rollouts have stored for hosts to install."""
 
     def known_serial(self, name: str) -> int:
         """Return the serial number of the desired release for this rollout name, or 0."""
 
     def standings(self) -> tuple[Standing, ...]:
-        """Return the node's progress toward each desired release whose filters it matches."""
+        """Return the node's progress in installing each release that it should run."""
 
 
 class RolloutNode:
@@ -93,10 +94,13 @@ class RolloutNode:
         self._long_polls: dict[Respond, str] = {}
         """The response callbacks waiting for a run to finish, each with its rollout ID."""
         self._driven_until: dict[str, float] = {}
-        """Time until which each rollout's driver counts as active, by rollout ID."""
+        """When each rollout's command will be presumed dead, by rollout ID."""
         self._starting: set[str] = set()
         self._watched: dict[tuple[str, int], float] = {}
-        """When each unreported target without orchestration becomes `unknown`, by rollout ID and target index."""
+        """Deadlines for status updates about targets without orchestration, keyed by (rollout ID, target index).
+
+        If a deadline passes, the target's state becomes `unknown`.
+        """
         self.runs.recover()
         for run in self.store.stored.values():
             for mark in run.marks:
@@ -129,7 +133,7 @@ class RolloutNode:
                 self._on_mark(rollout, mark, respond)
 
     def is_name_driven(self, name: str) -> bool:
-        """Return whether a rollout with this name has a driver that is actively polling this node."""
+        """Return whether a `serfmp rollout` command is currently polling this node for a rollout called `name`."""
         return any(run.task and run.task.name == name and self._is_driven(run) for run in self.store.stored.values())
 
     def _list(self, request: ListRuns) -> Reply:
@@ -290,7 +294,7 @@ class RolloutNode:
         return replace(run, task=task, plan=packed, status=status, node=self._host.name)
 
     def _require_free(self, name: str) -> None:
-        """Raise `UserError` if an unfinished rollout holds this name. Drivers parse its ID from the message."""
+        """Raise `UserError` if an unfinished rollout is using `name`. Keep the wording: clients parse the message."""
         for other in self.store.stored.values():
             if other.is_open and other.status is not None and other.task is not None and other.task.name == name:
                 if other.task.catches_up:  # it gives way at the start
@@ -368,7 +372,11 @@ class RolloutNode:
         self.store.change(rollout, change, on_saved)
 
     def _accepts(self, run: StoredRun, old: Mark | None, new: Mark) -> bool:
-        """Return whether a target's `new` status may replace `old`. `waiting` frees the target for other drivers."""
+        """Return whether a target's status may change from `old` to `new`.
+
+        Once a rollout command has reserved a target, only that command may update the status. Setting the status to
+        `waiting` frees the target for other commands.
+        """
         state = new.status.state
         if old is None or (old.status.state is RunState.WAITING and old.token != new.token):
             return state is RunState.WAITING or (state is RunState.RUNNING and not run.is_ended)
@@ -392,7 +400,10 @@ class RolloutNode:
             self._expire(*key)
 
     def _expire(self, rollout: str, position: int) -> None:
-        """Store `unknown` for an active target whose driver has not reported in time. Otherwise check again later."""
+        """Mark a deploying target as `unknown` if the rollout command has not updated its status in time.
+
+        Before the deadline, schedule another check instead.
+        """
 
         def change(run: StoredRun) -> StoredRun:
             mark = _find_mark(run, position)

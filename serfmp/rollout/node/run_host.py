@@ -1,4 +1,4 @@
-"""What a node's runs need from the agent: its handlers, drains and health checks."""
+"""The interface between rollouts and the agent's handlers, drains and health checks."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class RunEnd(msgspec.Struct, frozen=True):
     is_withheld: bool = False
     """Whether the handler was cancelled while it was waiting to start or to be retried."""
     is_unknown: bool = False
-    """Whether the result is unknown: a `task` handler left none, or is still running while the agent stops."""
+    """Whether the outcome is unknown, because a `task` handler saved no result or is outliving the agent."""
 
 
 class RunHost(Protocol):
-    """The agent's functions that a node needs for rollouts. Callbacks are never invoked synchronously."""
+    """The agent operations that rollouts use. Callbacks are never invoked synchronously."""
 
     name: str
     boot: str
@@ -37,16 +37,16 @@ class RunHost(Protocol):
     """An ID that changes when the agent restarts, but not when only its worker does."""
 
     def now(self) -> float:
-        """Return the seconds of a monotonic clock."""
+        """Return the monotonic time in seconds."""
 
     def wall_time(self) -> float:
         """Return the seconds since the epoch. Unlike `now`, this clock may jump."""
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> object:
-        """Call `callback()` after this time."""
+        """Call `callback()` after a delay of `seconds`."""
 
     def check_handler(self, name: str) -> None:
-        """Raise `UserError` unless exactly one handler explicitly names this query."""
+        """Raise `UserError` unless exactly one handler is configured specifically for the query `name`."""
 
     def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
         """Run the handler."""
@@ -61,7 +61,7 @@ class RunHost(Protocol):
         """Terminate the handler, and do not retry it."""
 
     def withhold(self, task: RolloutTask) -> None:
-        """Let a running attempt of the handler finish, and begin no other."""
+        """Prevent the handler from starting or being retried, without killing it."""
 
     def output(self, task: RolloutTask) -> bytes:
         """Return the running handler's output so far."""
@@ -70,10 +70,13 @@ class RunHost(Protocol):
         """Return the pid of the running handler; 0 if there is none."""
 
     def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
-        """Begin or end the drain that belongs to rollouts with this name, then call `done(error)`."""
+        """Drain or undrain the node on behalf of rollouts called `task.name`, then call `done(error)`."""
 
     def has_drain(self, task: RolloutTask) -> bool:
-        """Return whether a rollout named `task.name` has drained the services that `task` covers."""
+        """Return whether a rollout named `task.name` has drained the node, or any service that `task` covers.
+
+        Also return True while the table of drains is incomplete.
+        """
 
     def is_drained_by_operator(self, service: str) -> bool:
         """Return whether `serfmp drain` has drained this service, or the node."""
@@ -88,7 +91,10 @@ class RunHost(Protocol):
         """Return the names of the node's services, configured and registered."""
 
     def registered(self, since: float | None = None) -> Collection[InstanceHealth]:
-        """Return the registered instances. With `since`, say which checks have not confirmed them since that time."""
+        """Return the health of the node's registered service instances.
+
+        `unverified` is set on those not confirmed healthy after the time `since`.
+        """
 
     def begin_gate(self, services: Collection[str]) -> None:
         """Run these services' health checks immediately, because a health gate is starting."""
@@ -103,7 +109,7 @@ class RunHost(Protocol):
         """Return the configured services whose checks have failed `fall` times in a row, with the reasons."""
 
     def unverified(self, since: float) -> Mapping[str, str]:
-        """Return the configured services whose checks have not passed often enough since this time, with reasons."""
+        """Return the configured services not yet confirmed healthy, with reasons. Only checks after `since` count."""
 
     def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
         """Log and count a new state of the run."""

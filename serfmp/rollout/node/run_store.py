@@ -1,8 +1,7 @@
 """A node's rollout records. Every change is written to disk before it is applied in memory.
 
-Changes are carried out one after another. Each is a function of the stored run, and is called when its turn comes.
-So a decision, such as "the name is free" or "no driver owns this target", cannot be overtaken by another change, and no
-response shows a state that a crash could take back.
+Changes are queued as functions, and each is applied to the latest record, one at a time. This makes check-and-set
+operations atomic, such as reserving a name if it is free. No response ever shows a state that could be lost in a crash.
 """
 
 from __future__ import annotations
@@ -35,17 +34,23 @@ CHANGES_LIMIT: Final[Annotated[int, Bound("the request is refused")]] = 512
 
 
 class Expectation(IntEnum):
-    """How strongly a registered service is still expected on this node (see the `expected` module)."""
+    """How sure a node is that a previously deployed service should still be running. Higher values mean less sure."""
 
     TAKEN_DOWN = -1
-    """An unrelated failed run, such as a patch, left the service down, and it has not been healthy since."""
+    """The service went down as a side effect of a failed rollout, such as an OS patch."""
     DEPLOYED = 0
     LEFT_ALONE = 1
     """A deploy skipped this node because the service was missing. A rollback of that deploy skips it too."""
     LEFT_OUT = 2
-    """A desired release excludes this node. The service is not reported missing, but its deploys still wait for it."""
+    """The service is stopped, but not reported as missing, because its latest release excludes this node.
+
+    A new deploy to this node must still bring the service up.
+    """
     RETIRED = 3
-    """The missing service was drained by the operator, or is `LEFT_OUT` for another name. Health gates ignore it."""
+    """Deploys no longer wait for the stopped service to come up.
+
+    Either the operator drained the service, or a release deployed by another handler excluded this node.
+    """
 
 
 class StoredRun(msgspec.Struct, frozen=True, array_like=True):
@@ -55,7 +60,7 @@ class StoredRun(msgspec.Struct, frozen=True, array_like=True):
     serial: int = 0
     """Increases with each run that this node stores, because clocks cannot order runs reliably."""
     task: RolloutTask | None = None
-    """What the rollout runs; None if it was ended before its plan arrived, or if its file was damaged."""
+    """What the rollout runs. None if the node never received the plan, or the state file was damaged."""
     plan: bytes = b""
     """The compressed plan."""
     status: NodeStatus | None = None
@@ -63,7 +68,7 @@ class StoredRun(msgspec.Struct, frozen=True, array_like=True):
     marks: tuple[Mark, ...] = ()
     is_ended: bool = False
     is_lost: bool = False
-    """Whether this stored run replaces a damaged file. The node may have run, so it must not start."""
+    """Whether this record replaces a damaged file. The handler may already have run, so it must not be started."""
     boot: str = ""
     """The host's boot ID at the start of the run."""
     output: bytes = b""
@@ -74,7 +79,7 @@ class StoredRun(msgspec.Struct, frozen=True, array_like=True):
     failing: tuple[str, ...] = ()
     """The services that were already failing before the run started."""
     excused: tuple[str, ...] = ()
-    """The failing services that the health gate ignores."""
+    """The already failing services that post-deploy health checks ignore."""
     verdict: str = ""
     offered: tuple[str, ...] = ()
     """The services of the node at the start of the run."""
@@ -86,22 +91,22 @@ class StoredRun(msgspec.Struct, frozen=True, array_like=True):
     is_task: bool = False
     """Whether the handler is a `task`, which runs outside the agent, so that a new worker can reattach to it."""
     follows: int = 0
-    """The serial number of the newest desired release known when the run started."""
+    """The serial number of the newest stored release when this deploy began."""
     owns_drain: bool = False
-    """Whether canceling this run undrains the node; False if an earlier run had left it drained."""
+    """Whether canceling this deploy restores traffic to the node. False if an earlier deploy left it drained."""
     expected: dict[str, Expectation] = {}
     """The registered services deployed by this run or by earlier runs with the same rollout name."""
     restarted: tuple[str, ...] = ()
-    """The expected services that vanished while this rollout name's handler ran, proving that it deploys them."""
+    """The expected services that went down while the handler ran, which shows that the handler deploys them."""
 
     @property
     def state(self) -> RunState:
-        """The state of the node's own run."""
+        """The local node's state in the rollout."""
         return self.status.state if self.status else RunState.WAITING
 
     @property
     def is_open(self) -> bool:
-        """Whether the rollout is unfinished here: the node may still run it, or store other targets' statuses."""
+        """Whether this node may still have work to do for the rollout: its own deploy, or tracking other targets."""
         return self.task is not None and (not (self.is_ended or self.task.catches_up) or self.state in ACTIVE)
 
 
@@ -121,18 +126,21 @@ class RunDisk(Protocol):
     """Persistent storage for runs, which survives worker restarts and reboots."""
 
     def save(self, run: StoredRun, done: Callable[[str], None]) -> None:
-        """Replace a run atomically and sync it. Call `done(error)` later; after an error it may still be written."""
+        """Write `run` to disk atomically and durably, then call `done(error)`. A failed write may still take effect."""
 
     def remove(self, rollout: str) -> None:
         """Remove a stored run."""
 
 
 Change = Callable[[StoredRun], StoredRun]
-"""Gets the stored run, which is empty if there is none, and returns its new state. Raises `UserError` to refuse."""
+"""A function that takes a rollout's record (blank if none exists) and returns the updated record.
+
+It raises `UserError` to reject the change.
+"""
 
 
 class RunStore:
-    """The stored runs of one node."""
+    """A node's persistent rollout records."""
 
     def __init__(self, disk: RunDisk, stored: Iterable[StoredRun]) -> None:
         self._disk = disk
@@ -142,7 +150,7 @@ class RunStore:
         self._changes: deque[tuple[str, Change, Callable[[str], None]]] = deque()
         self.is_saving = False
         self.has_release: Callable[[str], bool] = lambda _name: False
-        """Callback that returns whether a rollout name has a desired release."""
+        """Callback that returns whether the key-value store has a release for a rollout name."""
 
     def get(self, rollout: str) -> StoredRun:
         """Return the stored run, or an empty one."""
@@ -158,7 +166,7 @@ class RunStore:
         return next((run for run in self.find_named(name) if run.state is not RunState.WAITING), None)
 
     def find_active(self, name: str) -> StoredRun | None:
-        """Return the run with this rollout name that is in progress, if any."""
+        """Return the active run of the rollout called `name`, if any."""
         return next((run for run in self.find_named(name) if run.state in ACTIVE), None)
 
     def is_last(self, run: StoredRun) -> bool:
@@ -175,7 +183,7 @@ class RunStore:
         self._disk.remove(rollout)
 
     def change(self, rollout: str, change: Change, done: Callable[[str], None]) -> None:
-        """Change a stored run. Call `done(error)` when it is stored, refused or unchanged, possibly synchronously."""
+        """Apply `change` to a rollout's record and save it. Always call `done(error)`, possibly synchronously."""
         if len(self._changes) >= CHANGES_LIMIT:
             done("has too many pending disk writes")
             return
@@ -232,7 +240,10 @@ class RunStore:
             self.forget(victim.id)
 
     def _choose_victim(self, runs: list[StoredRun]) -> StoredRun:
-        """Choose a run to evict: the oldest of the name with the most runs, so that other names keep their history."""
+        """Choose a record to evict, preferring old records of frequently run handlers.
+
+        This preserves the history of rollouts that run rarely.
+        """
         names = {run.id: run.task.name if run.task else "" for run in runs}
         counts = Counter(names.values())
 
@@ -248,5 +259,5 @@ class RunStore:
         return min(runs, key=rank)
 
     def _is_evidence(self, run: StoredRun) -> bool:
-        """Return whether evicting this run could make the node needlessly install a desired release."""
+        """Return whether the node needs this record to know that its release is up to date."""
         return run.task is not None and bool(run.follows or run.task.keep) and self.is_last(run)

@@ -1,23 +1,23 @@
-"""A node's own run in a rollout: drain, handler, health gate, undrain.
+"""Runs a rollout on the local node: drain, run the handler, wait for health checks (the *health gate*), undrain.
 
-Each state (`NEXT_STATES`) is on the disk before its work begins. So a successor of a killed worker knows that a run may
-have begun, and never repeats it. It only continues a health gate, which does no harm twice. If the disk refuses a later
-state, the write is repeated, and drivers see the earlier state until it succeeds.
+Each state (`NEXT_STATES`) is saved before its work begins, so a restarted worker never runs a handler twice. It only
+resumes the health gate, which is safe to repeat. If saving a later state fails, the write is retried, and rollout
+commands see the earlier state until it succeeds.
 
 Runs with different names *conflict* if they act on the same service, or if one of them stops the agent. The second run
-stays `waiting`. It holds nothing meanwhile, and an active run never waits for another, so runs cannot deadlock.
-A handler may wait for a rollout that it has started, though, so that rollout does not conflict with its *parent*.
-A plain command never waits, because it is how an operator inspects a host whose patch hangs.
+stays `waiting`. Waiting runs block nothing, and active runs never wait for each other, so runs cannot deadlock. A
+handler may start a nested rollout and wait for it, so a nested rollout never conflicts with its *parent*. A rollout
+with no service, drain or health gate never waits, so that operators can use one to inspect a stuck host.
 
 A script dies with its agent, so the handler of a reboot or a restart may have no result. A *task* runs outside the
 agent: the next worker reattaches to it, and waits for its result.
 
-A node that has failed stays drained until a later rollout of the same name succeeds, or the operator undrains it. The
-end of a rollout takes a node that is `draining` back to `waiting` and into service, and interrupts its gate. A driver
-that halts withdraws a drain too, and so does a restart of the agent; such a node can start again.
+A failed node stays drained until a later rollout of the same name succeeds, or the operator undrains it. Ending a
+rollout interrupts the health gate, and undrains a node whose handler has not started. Such a node is also undrained if
+the rollout command halts or the agent restarts, but may then still deploy later.
 
-Until the rollout ends, a node that is `ok` becomes `unhealthy` if a service of its gate fails: a *relapse*. The node
-stays in service then, because the cause may be a database that all nodes share. Only canaries are drained again.
+Until the rollout ends, an `ok` node becomes `unhealthy` if a service that passed the health gate fails: a *relapse*.
+The node stays in service, because the cause may be a database that all nodes share. Only canaries are drained again.
 """
 
 from __future__ import annotations
@@ -59,31 +59,37 @@ NEXT_STATES: Final[Mapping[RunState, Collection[RunState]]] = {
 """The legal run state transitions, which the simulator checks. States without an entry are final."""
 
 GATE_POLL: Final = 0.05
-"""Seconds between evaluations of the check results during a health gate."""
+"""Seconds between reads of the check results while a node waits to become healthy after its deploy."""
 
 GATE_EVERY: Final = 0.5
-"""Maximum seconds between runs of a health check during a health gate."""
+"""Maximum seconds between runs of a health check while a node waits to become healthy after its deploy."""
 
 LAST_GATE: Final = 3.0
-"""Seconds allowed for the health gate if the rollout ended mid-run. Short, because the next rollout may be waiting."""
+"""Seconds allowed for health checks to pass if the rollout ended while the handler ran.
+
+Kept short, so that the next rollout is not held up.
+"""
 
 SHUTDOWN_NOTICE: Final = 10.0
-"""Seconds for which a node waits for a shutdown after the handler of a reboot has failed."""
+"""Seconds to wait before reporting that a `-reboot` handler failed, since the reboot itself can cause errors."""
 
 WATCH_EVERY: Final = 1.0
-"""Maximum seconds between runs of a health check while a node is monitored after passing its health gate."""
+"""Maximum seconds between runs of a health check while a node is monitored after a successful deploy."""
 
 WATCH_TIME: Final = 600.0
-"""Seconds beyond `-soak` for which a successful node keeps monitoring its health. Later it checks only on request."""
+"""Seconds that a node monitors its health after a successful deploy, on top of the `-soak` observation period.
+
+Afterward it checks only on request.
+"""
 
 SAVE_RETRY: Final = 1.0
-"""Seconds before retrying a failed attempt to save a run's state or an undrain."""
+"""Seconds before retrying a failed disk write of run state or drain state."""
 
 VANISHED: Final = "the node no longer offers it"
 
 
 class OwnRuns:
-    """The runs of one node. `on_finished(id)` is called when the last state of a run is stored."""
+    """Executes rollouts on the local node. Calls `on_finished(id)` once a run's final state is saved."""
 
     def __init__(self, host: RunHost, store: RunStore, on_finished: Callable[[str], None]) -> None:
         self._host = host
@@ -92,18 +98,18 @@ class OwnRuns:
         self.declared = DeclaredServices(host)
         self.expected = ExpectedServices(host, store, self.declared)
         self._draining: dict[str, object] = {}
-        """The rollouts whose runs wait for the end of `-drain`. The value identifies the timer of that wait."""
+        """The rollouts that are waiting for traffic to drain, as {rollout ID: token that identifies the timer}."""
         self._killed: set[str] = set()
         self._handed_over: set[str] = set()
         self._relapsed: set[str] = set()
         """IDs of the rollouts whose change from `ok` to `unhealthy` is being written to disk."""
         self.disk_errors: dict[str, str] = {}
-        """Why the next step of a run cannot be stored, by ID."""
+        """The disk error that is currently holding up each rollout on this node, by rollout ID."""
         self.is_stopping = False
-        """Whether the agent is stopping. If so, no run starts, and the next worker finishes open health gates."""
+        """Whether the agent is stopping. If so, no deploy starts, and unfinished health gates resume on restart."""
 
     def recover(self) -> None:
-        """Resume the runs that an earlier worker left unfinished if possible; otherwise withdraw or fail them."""
+        """Resume the runs that a previous worker left unfinished. Reset or fail those that cannot be resumed."""
         self.expected.review()
         for run in list(self._store.stored.values()):
             task = run.task
@@ -121,7 +127,7 @@ class OwnRuns:
                 )
 
     def start(self, task: RolloutTask, done: Callable[[str], None], follows: int = 0) -> None:
-        """Begin the run, unless it has begun or must wait for another. Call `done(error)` when that is decided."""
+        """Start the run unless it has already started or is blocked. Either way, call `done(error)` afterward."""
         is_new = False
 
         def begin(run: StoredRun) -> StoredRun:
@@ -176,7 +182,7 @@ class OwnRuns:
         return was_spared or (last.task.rollback and was_only_a_try)
 
     def find_conflict(self, task: RolloutTask) -> RolloutTask | None:
-        """Return the task of an active run with another name, for which this task must wait."""
+        """Return the active rollout that `task` must wait for, if any. Rollouts with the same name are ignored."""
         for run in () if task.is_plain else self._store.stored.values():
             other = run.task
             if not other or run.state not in ACTIVE or other.name == task.name or self._is_parent(other, task):
@@ -189,7 +195,7 @@ class OwnRuns:
         return None
 
     def find_planned_outage(self, task: RolloutTask) -> RolloutTask | None:
-        """Return a conflicting task that drains the node or stops its agent. Only such tasks excuse failing checks."""
+        """Return the conflicting rollout task, if any, that is deliberately taking this node out of service."""
         other = self.find_conflict(task)
         return other if other and (other.drain or other.reboot) else None
 
@@ -203,7 +209,10 @@ class OwnRuns:
         return set(self._host.services()).difference(self._find_failing({}))
 
     def cancel(self, rollout: str, *, kill: bool) -> None:
-        """Cancel the run of an ended rollout. A health gate detects the end of the rollout on its own."""
+        """Cancel this node's drain or pending handler for an ended rollout. `kill` also terminates a running handler.
+
+        The health check loop notices the end by itself.
+        """
         run = self._store.get(rollout)
         if run.task is None:
             return
@@ -216,13 +225,16 @@ class OwnRuns:
             self._host.withhold(run.task)
 
     def withdraw(self, rollout: str) -> None:
-        """Cancel the run and undrain the node, if it is still draining."""
+        """Cancel a run that is in the `draining` state, and undrain the node. Do nothing in any other state."""
         task = self._store.get(rollout).task
         if task is not None and self._draining.pop(rollout, None):
             self._withdraw(task)
 
     def hand_over(self, attempt: RolloutTask, successor: RolloutTask) -> None:
-        """Let a rollout inherit the drain of a catch-up attempt, so that the old release does not serve in between."""
+        """Keep the node drained when an operator's rollout (`successor`) replaces an automatic install (`attempt`).
+
+        Otherwise the old release would briefly get traffic again.
+        """
         if successor.drain and successor.service == attempt.service:
             self._handed_over.add(attempt.id)
 
@@ -247,7 +259,7 @@ class OwnRuns:
         self._enter(task, RunState.RUNNING, lambda: self._run(task))
 
     def _withdraw(self, task: RolloutTask) -> None:
-        """Abandon a run whose handler has not started. A drain left by an earlier run stays in place."""
+        """Cancel a deploy whose handler has not started. A previously drained node stays drained."""
         if not self._store.get(task.id).owns_drain or task.id in self._handed_over:
             self._finish(task, RunState.WAITING)
         else:
@@ -292,7 +304,7 @@ class OwnRuns:
     # --- the gate -----------------------------------------------------------------------------------------------------
 
     def _find_earlier(self, task: RolloutTask) -> list[StoredRun]:
-        """Return earlier runs with the task's name and overlapping services: newest first, back to the last success."""
+        """Return earlier runs of `task`'s handler for any of its services, newest first, back to the last success."""
         found = []
         for run in reversed(self._store.stored.values()):
             other = run.task
@@ -308,12 +320,12 @@ class OwnRuns:
         return [*self._host.services(), *self.declared.find_missing()]
 
     def _find_failing(self, healthy_before: Mapping[str, int]) -> dict[str, str]:
-        """Return the services that are down or have lost registered instances, each with the reason."""
+        """Return the services that are down or have fewer healthy instances than before, with reasons."""
         shortages = find_shortages(self._host.registered(), healthy_before)
         return {**shortages, **self._host.failing(), **self.declared.find_missing()}
 
     def _find_excused(self, task: RolloutTask) -> tuple[str, ...]:
-        """Return the failing services that seem unrelated to this rollout, which its health gate ignores."""
+        """Return the services to ignore because they were already failing before the first deploy attempt."""
         earlier = self._find_earlier(task)
         missing = set(self.expected.find_missing(task)).difference(earlier[0].restarted if earlier else ())
         excused = missing.union(self._find_failing({}))
@@ -357,7 +369,10 @@ class OwnRuns:
         return "; ".join(f"{name}: {reasons[name]}" for name in services if name in reasons)
 
     def _judge(self, task: RolloutTask, since: float, kept_until: float, obstructed_at: float) -> None:
-        """Evaluate the health gate. Before `kept_until`, the end of the rollout does not cancel the gate."""
+        """Poll the health checks after a deploy until they pass or time out.
+
+        If the rollout has ended, give up at the time `kept_until`.
+        """
         if self.is_stopping:
             return
         obstacle, now = self._find_obstacle(task, since), self._host.now()
@@ -397,7 +412,7 @@ class OwnRuns:
     # --- after the gate -----------------------------------------------------------------------------------------------
 
     def review(self, rollout: str) -> str:
-        """If the node became unhealthy after passing its health gate, start storing that and return the reason."""
+        """Mark a successful run as unhealthy if its services have since failed. Return the reason, or "" if not."""
         run = self._store.get(rollout)
         task, verified = run.task, _watched(run)
         is_watching = bool(verified) and not self.is_stopping
@@ -411,13 +426,16 @@ class OwnRuns:
         return reason
 
     def drain_again(self, rollout: str) -> None:
-        """Drain the node if it became unhealthy, unless the rollout has ended: a later run may have repaired it."""
+        """Drain the node if it turned unhealthy after deploying.
+
+        Do nothing once `rollout` has ended, because a later deploy may have repaired the node.
+        """
         run = self._store.get(rollout)
         if run.task and not run.is_ended and (run.state is RunState.UNHEALTHY or self.review(rollout)):
             self._host.drain(run.task, True, lambda _error: None)  # it takes effect even if the disk fails
 
     def _watch(self, rollout: str, seconds: float = 0.0) -> None:
-        """Keep checking that the node stays healthy. `seconds` is the time since it passed its health gate."""
+        """Keep checking that the node stays healthy after a successful deploy. `seconds` is the time watched so far."""
         run = self._store.get(rollout)
         if run.task and _watched(run) and seconds < run.task.soak + WATCH_TIME and not self.review(rollout):
             self._host.hurry(_watched(run), WATCH_EVERY)
@@ -442,7 +460,7 @@ class OwnRuns:
     def _enter(
         self, task: RolloutTask, state: RunState, then: Callable[[], None], reason: str = "", end: RunEnd | None = None
     ) -> None:
-        """Store the next state, however long that takes, and then call `then`."""
+        """Move the run to `state`, retrying until the change is saved, and then call `then`."""
         now = self._host.wall_time()
 
         def change(run: StoredRun) -> StoredRun:
@@ -477,7 +495,7 @@ class OwnRuns:
 
 
 def _overlap(one: RolloutTask, other: RolloutTask, services: Collection[str]) -> bool:
-    """Return whether two runs would disturb each other on a node with these services."""
+    """Return whether two rollouts conflict: they affect the same service, or either one stops the agent."""
     services = {*services, one.service, other.service} - {""}  # a service may be only a tag
     return one.reboot or other.reboot or any(_acts_on(one, name) and _acts_on(other, name) for name in services)
 
@@ -487,5 +505,5 @@ def _acts_on(task: RolloutTask, service: str) -> bool:
 
 
 def _watched(run: StoredRun) -> tuple[str, ...]:
-    """Return the services that passed the health gate and must stay healthy until the rollout ends."""
+    """Return the successfully deployed services, which must stay healthy until the rollout ends."""
     return run.status.verified if run.status and run.state is RunState.OK and run.is_open else ()

@@ -1,6 +1,6 @@
-"""Connects `serfmp.rollout.node.catch_up` to the first worker: values, members and queries.
+"""Gives `serfmp.rollout.node.catch_up` access to the agent's key-value store, member list and queries.
 
-The worker loads this module, and follows the members, only once it has seen a desired release.
+The worker imports this module and starts tracking members only once a rollout has stored a release.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ VIEW_AGE: Final = 0.4
 
 
 class KeptReleases:
-    """Gives `CatchUp` the agent's desired releases, members and queries. Implements `KeptHost`.
+    """Lets `CatchUp` read the stored releases and member list, and send queries.
 
-    The caller must subscribe to the `completeness` table, and pass all other frames to `on_frame`.
+    Implements `KeptHost`. The caller must subscribe to the `completeness` table, and pass membership updates and query
+    responses to `on_frame`.
     """
 
     def __init__(
@@ -51,12 +52,12 @@ class KeptReleases:
         self._view = ClusterView(())
         self._view_until = -math.inf
         self._queries: dict[int, RolloutQuery] = {}
-        """The queries that have not timed out, by the numbers of their requests."""
+        """The pending queries, keyed by request ID."""
         self._problems: list[str] = []
         self.catch_up = CatchUp(host, self, node)
 
     def read_values(self) -> None:
-        """Reread the desired releases from the key-value store, and catch up if needed."""
+        """Reread the releases from the key-value store, and start installing any that this node lacks."""
         self.releases, problems = read_releases(self._values.entries.values())
         for problem in problems:
             if problem not in self._problems:
@@ -65,7 +66,7 @@ class KeptReleases:
         self.catch_up.look()
 
     def on_frame(self, frame: frames.Frame) -> None:
-        """Follow the members, and pass on the responses to queries."""
+        """Apply a membership update, or deliver a query response to its callback."""
         match frame:
             case frames.QueryUpdate() if frame.kind == "response" and frame.number in self._queries:
                 self._queries[frame.number].on_answer(frame.node, frame.payload, False)

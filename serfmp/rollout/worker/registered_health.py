@@ -1,7 +1,7 @@
-"""Reports the health of the node's registered instances to the health gate (`serfmp.rollout.node.registered`).
+"""Reports the health of registered service instances for post-deploy checks (`serfmp.rollout.node.registered`).
 
-Their states are in the worker's copy of the registrations. A heartbeat that changes no state does not reach that copy,
-so the detector is asked for the last heartbeats while a gate waits for one.
+Health comes from the worker's copy of the registrations, which is updated only when a state changes. So while a deploy
+is waiting for a fresh heartbeat, this module polls the detector process for the latest heartbeat times.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ HEARTBEAT_POLL: Final = 0.1
 
 
 class RegisteredHealth:
-    """The registered instances, as the first worker knows them."""
+    """Reports the health of the service instances registered with this agent."""
 
     def __init__(
         self, loop: Loop, detector: DetectorChannel, registrations: TableCopy[Registration], checks: Checks
@@ -37,7 +37,7 @@ class RegisteredHealth:
         self._registrations = registrations
         self._checks = checks
         self._heartbeats: dict[str, float] = {}
-        """The time of the last heartbeat, by the ID of its check."""
+        """Maps each check ID to the time of its last heartbeat."""
         self._next_question = 0.0
 
     @property
@@ -46,7 +46,7 @@ class RegisteredHealth:
         return self._registrations.complete
 
     def instances(self, since: float | None) -> list[InstanceHealth]:
-        """Return the instances. With `since`, also say which checks have not confirmed them since that time."""
+        """Return each instance's health. Set `unverified` on those not confirmed healthy after the time `since`."""
         found = []
         for id, row in sorted(self._registrations.rows.items()):
             # At a gate only the verdict counts: until it is critical, a dead instance would get requests.
