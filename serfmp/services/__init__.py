@@ -4,29 +4,27 @@ The modules here are pure logic; the `detector`, `worker` and `rpc` packages run
 
 The modules that define services and read instances are in `serfmp.model.services`, because the core needs them too.
 
-The state of a service travels in this order:
+A service's state passes through these stages, listed with their modules:
 
-1. `configured` parses the services of the local node, with `specs` for their checks and `probe_specs` for TCP and HTTP.
-   `serfmp.config.features` validates them together with the other settings. `registrations` parses the services of
-   applications, which `detector.registry` keeps if `registry_rules` allows them. Both kinds have the keys in
-   `definition_keys`, and keep to `definition_rules`. `consul_form` converts both from the form of Consul, for
-   `serfmp.config.consul_files` and `serfmp.discovery.consul.writes`.
-2. `health` turns the results of checks into a state. `worker.checks` runs the checks in the first worker.
-   `worker.probe` connects to the service, and `responses` reads what HTTP servers send. `detector.damping` decides when
-   a flapping service must not be damped.
-3. `announcing` derives the node's tags from the states and drains. `detector.announced_tags` gossips them, and
-   `detector.stored_checks` keeps the states over a restart. Instances that a tag cannot describe are in `records`:
-   `detector.own_record` builds the local record, and `detector.exchange` spreads its `record_versions` in
-   `record_messages`.
-4. `instances` reads the tags of any member.
-5. `serfmp.model.doubt` decides whether the view is current, which members are lost, and when an answer may be empty.
-6. `answers` joins known and lost instances into the answer for a service. `serfmp.discovery.catalog` indexes it for DNS
-   and HTTP, and `rpc.commands` serves it to the client. `serfmp.render.cluster` reads it for templates, and `index`
-   follows it for `worker.service_changes`.
-7. `outages` finds the services without a passing instance, for `serfmp.discovery.http.outage_watch` and
-   `serfmp.doctor.services`.
-8. `causes` decides what a node discloses when a member asks why its service is down. `detector.cause_queries` asks, and
-   `detector.cause_responder` responds. `texts` puts the results of checks and drains into words.
+1. Parsing. `configured` parses configured services, using `specs` and `probe_specs` for their health checks.
+   `serfmp.config.features` validates them against the other settings. `registrations` parses the services that
+   applications register, `registry_rules` validates them, and `detector.registry` stores them. Both kinds share their
+   fields (`definition_keys`) and constraints (`definition_rules`). `consul_form` converts from Consul's format.
+2. Health checks. `worker.checks` runs the checks in the first worker process. `worker.probe` connects to the service,
+   and `responses` parses HTTP responses. `health` turns the results into a state, and keeps a flapping service marked
+   as down for a while. `detector.damping` decides when to skip that delay.
+3. Advertising. `announcing` derives the node's tags from health and drains, and `detector.announced_tags` gossips them.
+   `detector.stored_checks` preserves check states across restarts. Instances that a tag cannot describe go into the
+   node's service record (`records`). `detector.own_record` builds that record, and `detector.exchange` replicates it,
+   using the `record_versions` and `record_messages` modules.
+4. Reading. `instances` extracts the instances from any member's tags and record.
+5. Staleness. `serfmp.model.doubt` decides whether the agent's view is current, and whether to trust an empty result.
+6. Lookups. `answers` combines current instances with the last known instances of unreachable members. The result
+   reaches DNS and HTTP (`serfmp.discovery.catalog`), RPC clients (`rpc.commands`), templates (`serfmp.render.cluster`)
+   and handlers (`index`, `worker.service_changes`).
+7. Outages. `outages` finds the services without a passing instance, for the HTTP API and `serfmp doctor`.
+8. Diagnosis. `detector.cause_queries` asks a node why its service is down, and `detector.cause_responder` replies.
+   `causes` decides what the reply may disclose, and `texts` formats it for the operator.
 
-`serfmp.services.instances` and `serfmp.services.records` only keep the names that earlier releases wrote into pickles.
+`serfmp.services.instances` and `serfmp.services.records` exist only so that pickles from earlier releases still load.
 """

@@ -1,7 +1,7 @@
 """What a node sends to a member that asks why its services are down (docs/internals/protocol/serf.md, Causes).
 
-Without a gossip key any host can ask, so a node then sends only agent-generated messages and drain reasons. A command
-line or the query of a URL can contain a password, and never leaves its node.
+Without a gossip key any host can ask, so a node then sends only agent-generated messages and drain reasons. Health
+checks' command lines and URL query strings are never sent, because they may contain passwords.
 
 Any member can respond with anything, so `decode_causes` checks size, types and ranges.
 """
@@ -51,12 +51,12 @@ def disclose(checks: Sequence[CheckStatus], service: str, audience: Audience) ->
 
 
 def for_readers(checks: Sequence[CheckStatus]) -> list[CheckStatus]:
-    """Return the checks with secrets redacted from their descriptions only, for a client without write access."""
+    """Redact secrets from check descriptions, for read-only clients. Check output is left unchanged."""
     return _tell_apart([replace(check, check=_hide_secrets(check.check)) for check in checks])
 
 
 def _hide_secrets(text: str) -> str:
-    """Return what a check does, without the arguments of a command, and without the query or password of a URL."""
+    """Strip command arguments, URL queries and passwords from a check's description."""
     kind, _, rest = text.partition(" ")
     if kind == "run":
         return f"run {hide_arguments(rest)}"
@@ -97,7 +97,10 @@ def _clean(text: str) -> str:
 
 
 def encode_causes(causes: Causes) -> bytes:
-    """Encode why services are down, dropping outputs and then checks to fit `RESPONSE_LIMIT` bytes."""
+    """Encode a report on why services are down.
+
+    If the report exceeds `RESPONSE_LIMIT` bytes, check output is omitted first, followed by whole checks.
+    """
     drains = [replace(drain, reason=_clean(drain.reason)) for drain in causes.drains]
     causes = replace(causes, node="", drains=drains)  # the message has the name, which need not be valid UTF-8
     if len(encoded := msgspec.msgpack.encode(causes)) <= RESPONSE_LIMIT:

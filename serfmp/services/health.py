@@ -1,14 +1,13 @@
-"""Decides from the results of its checks whether a service passes. No I/O and no clock.
+"""Derives a service's health from its check results, without doing I/O or reading a clock.
 
-* A check starts as failing. Its first result sets its state, regardless of `rise` and `fall`.
-* After that it fails with `fall` failures in a row, and passes with `rise` successes in a row.
-* The *extra* runs of a rollout can bring a failing check back, but do not change one that passes.
+* A check starts as failing. Its first result sets its state directly.
+* After that, its `fall` and `rise` settings say how many consecutive failures or successes change its state.
+* A rollout can request *extra* runs between the scheduled ones. These can make a check pass, but never make it fail.
 * A service passes while all its checks do.
-* From the second fall of a service within `FLAP_WINDOW`, it is *damped*: it stays down for `FIRST_DAMPING` seconds, and
-  twice as long for each further fall in the window, up to `hold`. Each change costs every member gossip, and every
-  balancer a reload.
+* A service that goes down twice within `FLAP_WINDOW` is *damped*: it stays down for `FIRST_DAMPING` seconds. Each
+  further failure in the window doubles that time, up to the `hold` setting. This limits gossip and proxy reloads.
 
-Damping is meant for one bad instance among good ones. `serfmp.services.detector.damping` says when the falls are
+Damping is meant for one bad instance among good ones. `serfmp.services.detector.damping` says when past failures are
 forgotten.
 """
 
@@ -24,9 +23,9 @@ FLAP_WINDOW: Final = 600.0
 FIRST_DAMPING: Final = 10.0
 
 _FALLS_KEPT: Final = 32
-"""Maximum number of transitions to failing that are remembered.
+"""Maximum number of falls (changes from passing to failing) remembered for each service.
 
-With this many, the doubled damping time is already centuries.
+Repeated falls double the flap damping delay, which reaches its limit, `hold`, long before this count.
 """
 
 
@@ -50,16 +49,16 @@ class CheckHealth:
 
     @property
     def has_recovered(self) -> bool:
-        """Whether the last `rise` runs have succeeded."""
+        """Whether the check has enough consecutive successes to pass."""
         return self.successes >= self.timing.rise
 
     @property
     def keeps_failing(self) -> bool:
-        """Whether the check fails, or would fail if a rollout's extra runs counted."""
+        """Whether the check is failing, or would be if the extra runs requested by rollouts counted."""
         return self.has_result and (not self.is_passing or self._errors >= self.timing.fall)
 
     def count(self, began: float, *, is_success: bool, is_extra: bool = False) -> None:
-        """Count the result of a run. A check that has failed passes again only through `ServiceHealth.update`."""
+        """Record a run's result. Call `ServiceHealth.update` afterwards, or a failing check will never recover."""
         if is_success:
             self._errors = 0
             self._success_starts.append(began)
@@ -89,18 +88,18 @@ class CheckHealth:
 
 
 class ServiceHealth:
-    """The state of one service. Call `update` after a change of `checks`, and when damping has ended."""
+    """The health of one service. Call `update` when `checks` change or the flap damping delay expires."""
 
     def __init__(self) -> None:
         self.checks: list[CheckHealth] = []
         self.is_passing: bool | None = None
         """Whether the service passes; None until known. A check added by a reload counts only once it has a result."""
         self._falls: deque[float] = deque(maxlen=_FALLS_KEPT)
-        """When the service last went down, and the earlier such times within `FLAP_WINDOW`."""
+        """The recent times at which the service went down, oldest first."""
 
     @property
     def fell_at(self) -> float | None:
-        """When the service went down; None if it is passing, or after `forget_falls`."""
+        """When the service went down. None if it is passing or its failure history was cleared."""
         return self._falls[-1] if self._falls and not self.is_passing else None
 
     def held_for(self, now: float) -> float:
@@ -113,14 +112,15 @@ class ServiceHealth:
         return max(0.0, self._falls[-1] + seconds - now)
 
     def watches_others(self, now: float) -> bool:
-        """Return whether to watch other instances closely, because a moment with none passing would cancel damping.
+        """Return whether to poll frequently to see if this service is down on all other nodes too.
 
-        This applies during damping, and just after a fall: with a shared cause, the others fail a little later.
+        A cluster-wide outage cancels the recovery delay imposed on flapping services. Polling also runs just after any
+        failure, when other instances may be about to fail too.
         """
         return self.fell_at is not None and (now < self.fell_at + FIRST_DAMPING or self.held_for(now) > 0)
 
     def update(self, now: float) -> None:
-        """Derive the state from the results that the checks have counted."""
+        """Recompute the service's health from its checks."""
         if not self.held_for(now):
             for check in self.checks:
                 if check.has_recovered:

@@ -1,4 +1,4 @@
-"""The instances to serve for each service (`serfmp.model.services.answers`), kept up to date as members change."""
+"""An index of the cluster's service instances, kept up to date as members change."""
 
 from __future__ import annotations
 
@@ -54,15 +54,15 @@ class ServiceIndex:
 
     @property
     def services(self) -> set[str]:
-        """The services that have known or lost instances."""
+        """The names of all services, including those on unreachable members."""
         return {*self._known.by_service, *self._stale.by_service}
 
     def set_member(self, name: str, member: Member | None) -> set[str]:
-        """Store a row of the member table, or remove it with None."""
+        """Index a member's instances (None removes them). Return the affected services."""
         return self._known.replace(name, member)
 
     def set_lost(self, name: str, row: LostMember | None) -> set[str]:
-        """Store a lost member, or remove it with None."""
+        """Index an unreachable member's instances (None removes them). Return the affected services."""
         if row is None:
             self._lost.pop(name, None)
         else:
@@ -74,9 +74,10 @@ class ServiceIndex:
     def answer(
         self, service: str, completeness: Completeness, *, is_for_template: bool = True
     ) -> ServiceInstances | None:
-        """Return a service's instances, or None if the lack of a usable one may be due to a stale view.
+        """Return a service's instances, or None if the agent finds no usable instance but cannot trust that result.
 
-        Handlers other than templates may get lost instances as unreachable, instead of in their last known state.
+        During a partition, instances on failed members keep their last known state. To allow failover, pass
+        `is_for_template=False`: they are then marked unreachable, unless this agent is on the smaller side.
         """
         with_stale = is_for_template or not completeness.allows(Claim.HANDLER_LOST_IS_DOWN)
         lost = [(self._lost[one.node], one) for one in self._stale.by_service.get(service, {}).values()]

@@ -1,7 +1,7 @@
 """Finds the services without a passing instance, for the verdicts of `doctor` and the web UI.
 
 A member that has left offers no instance, but its last tags show what it offered. Stopping a service's last agent looks
-the same whether intended or not. So it counts as an outage until the operator prunes these members, or the agent
+the same whether intended or not. So it counts as an outage until the operator prunes the departed members, or the agent
 forgets them (`tombstone_timeout`).
 """
 
@@ -30,9 +30,9 @@ def services_before_leave(status: str, tags: Mapping[str, str], record: bytes = 
 
 
 def find_outages(states: Mapping[str, Iterable[ServiceState]], departed: Mapping[str, Collection[str]]) -> list[Outage]:
-    """Return the outages, sorted by service.
+    """Return the services that have no usable instance, sorted by name.
 
-    `states` has the states of the instances of each service, and `departed` the `services_before_leave` of each member.
+    `states` maps services to their instances' states. `departed` maps members that left to the services they offered.
     """
     left: dict[str, list[str]] = {}
     for service, found in states.items():

@@ -1,4 +1,4 @@
-"""The messages with which agents fetch the records of services (docs/internals/protocol/records.md)."""
+"""The messages that agents use to fetch each other's service instances (docs/internals/protocol/records.md)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 from serfmp.wire.msgpack_raw import Decoded, pack, raw, read_record, text
 
 RECORDS_TYPE: Final = 65
-"""The Serf message type of record messages."""
+"""The Serf message type for exchanging service records."""
 
 
 class RecordWanted(msgspec.Struct, frozen=True):
@@ -23,7 +23,7 @@ class RecordWanted(msgspec.Struct, frozen=True):
 
 
 class RecordSent(msgspec.Struct, frozen=True):
-    """The answer to `RecordWanted`."""
+    """A reply with a node's service instances, in full or as a delta."""
 
     sender: str
     node: str
@@ -43,7 +43,10 @@ def encode_records(message: RecordWanted | RecordSent) -> bytes:
 
 
 def decode_records(data: bytes) -> RecordWanted | RecordSent | None:
-    """Decode a message with its type byte. Return None for an unknown kind. Raise `WireError`."""
+    """Decode a service record message, or return None if its kind is unknown.
+
+    `data` starts with the Serf type byte. Raise `WireError` if the message is malformed.
+    """
     get = read_record(memoryview(data)[1:]).get
     fields = text(get(b"From")), text(get(b"Node")), text(get(b"Hash")), text(get(b"Base"))
     match text(get(b"Kind")):

@@ -1,7 +1,7 @@
 """Reads the response to an HTTP check: its status, the beginning of its body, and whether more will come.
 
-Only the status line must be valid. A strict parser would fail working services for a wrong length or an odd header,
-which haproxy or Consul pass. As in those, the status counts only once the headers are complete.
+Only the status line must be valid. Like haproxy and Consul, the parser tolerates wrong lengths and odd headers, so that
+working services pass. The status counts only once the headers are complete.
 """
 
 import re
@@ -34,7 +34,7 @@ class Response:
         self.size = 0
         """Number of bytes received."""
         self._kept = b""
-        """The first bytes, from the current status line on."""
+        """The first bytes of the response, after skipping any interim responses such as `100 Continue`."""
         self._skipped = 0
         """Number of bytes before `_kept`: empty lines and interim responses."""
         self._last = b""
@@ -51,7 +51,7 @@ class Response:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the headers show that the whole response has arrived. If not, it ends when the connection closes."""
+        """Whether the whole response has arrived. Always False if only closing the connection marks its end."""
         head = self._head()
         if not self.status or not head:
             return False
@@ -63,7 +63,10 @@ class Response:
         return length is not None and self.size >= self._skipped + len(head) + int(length[1])
 
     def body(self) -> bytes:
-        """Return the beginning of the body; if the response is invalid, the beginning of the response."""
+        """Return the part of the body within the response's first `KEPT_LIMIT` bytes, with chunked encoding removed.
+
+        If the response is not valid HTTP, return its first bytes unparsed.
+        """
         if self.is_invalid:
             return self._kept
         head = self._head()

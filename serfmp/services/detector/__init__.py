@@ -1,1 +1,1 @@
-"""Services in the detector. `part` connects the other modules to the core. This package does no I/O."""
+"""The detector process's service logic, which does no I/O. The entry point is the `part` module."""

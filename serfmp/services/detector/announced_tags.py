@@ -1,17 +1,18 @@
-"""Derives the tags of the local node from the operator's tags, its services, their health and its drains.
+"""Keeps the local node's tags up to date with the state of its services.
 
 Agent-managed tags (`serfmp.model.services.announcing`) are part of the first announcement. Later changes to them are
-announced at most once in `UPDATE_INTERVAL`, together. A change by the operator is announced immediately, and includes
-them.
+batched into at most one announcement per `UPDATE_INTERVAL`. An operator's change is announced immediately, along with
+any pending changes.
 
-A checked service is up only until its *result deadline*, which the worker extends as it reports passing results. So it
-goes down if that worker is dead or stuck. Deadlines are in the journal: a restart of the detector changes no tag.
+A service with health checks stays up only until its *result deadline*, which each passing report from the worker
+process extends. So the service goes down if that worker dies or hangs. Deadlines are saved in the detector's crash
+recovery journal, so restarting the detector changes no tag.
 
-Neither a restart nor a reload sets a healthy service down while its check has no result yet:
+Neither a restart nor a reload marks a healthy service as down while its check has no result yet:
 
-* An agent that stops for a restart stores which services pass, and the next one gives them a deadline.
-* If a state is unknown at the start, the first announcement is *deferred* until the results arrive.
-* If a reload adds a check or changes its port, the service keeps its former tag until the result arrives.
+* Before a restart, the agent saves which services are healthy. Afterwards, those services start with a new deadline.
+* If a service's health is unknown at startup, the first announcement is *deferred* until its check results arrive.
+* If a reload adds a check or changes a port, the service keeps its previous tag until the check has run.
 """
 
 from __future__ import annotations
@@ -58,14 +59,17 @@ FIRST_RESULT_TIME: Final = 5.0
 """Maximum seconds to wait for a check's first result before announcing its service as down."""
 
 DEFERRAL_SHARE: Final = 0.8
-"""Maximum delay of the first tag announcement, as a fraction of the stream timeout: joining peers wait for it."""
+"""The longest that a starting agent delays announcing its tags, as a fraction of the TCP stream timeout.
+
+Joining peers wait for the announcement, and must not time out.
+"""
 
 RESTORED_RESULT_TIME: Final = 10.0
-"""Seconds for which a service that passed before a restart stays up without a result."""
+"""How long, in seconds, a restarted agent assumes that a service is still healthy while its first check is pending."""
 
 
 class AnnouncedTags(Announcer):
-    """Builds and announces the local node's tags, from the operator's tags, services, health and drains."""
+    """Builds and gossips the local node's tags, which also advertise service health."""
 
     def __init__(
         self,
@@ -87,7 +91,7 @@ class AnnouncedTags(Announcer):
         self._expected: tuple[MissingService, ...] = ()
         """The services that should have an instance on this node. See `ExpectRequest`."""
         self._tagged = self.services
-        """The local services that are advertised in their own `svc.` tag."""
+        """The subset of local services that get a node tag, such as `svc.web=80`."""
         self._choose_tagged()
         self.announced_record: RecordVersion | None = None
         """The service record whose hash is in the announced tags."""
@@ -104,7 +108,7 @@ class AnnouncedTags(Announcer):
         self._next_update = -math.inf
         self._after_update: list[Callable[[], None]] = []
         self._awaited: dict[str, str | None] = {}
-        """The services that wait for their first result, by ID, each with its previous tag, if it had one."""
+        """Maps the ID of each service awaiting its first health check to its previous tag, if any."""
         self._awaited_timer = NO_TIMER
         self._passing_at_stop = b""
         self._checks_file = StoredState(context, CHECKS_FILE, lambda: self._passing_at_stop)
@@ -115,7 +119,7 @@ class AnnouncedTags(Announcer):
         self._expire_results()
 
     def next_announcement(self) -> bytes:
-        """Return the encoded tags to announce, and make the matching service record available to members."""
+        """Return the encoded tags to announce, and snapshot the local service instances for peers to fetch."""
         self.announced_record = self._build_record()
         return self._encode(self.announced_record)
 
@@ -192,7 +196,10 @@ class AnnouncedTags(Announcer):
         self._plan_update()
 
     def validate_instance(self, instance: RecordedInstance, spare_bytes: int) -> None:
-        """Raise `UserError` if an instance reuses a configured ID, or exceeds the node's limits or `spare_bytes`."""
+        """Raise `UserError` if an instance reuses a configured ID or does not fit.
+
+        `spare_bytes` is the cluster's remaining space for service data.
+        """
         id = instance.definition.id
         if id in {service.id for service in self.services} or TAG_PREFIX + id in self.tags:
             raise UserError(
@@ -205,9 +212,9 @@ class AnnouncedTags(Announcer):
     # --- changes by the operator --------------------------------------------------------------------------------------
 
     def review(self, tags: dict[str, str], request: TagsRequest, /) -> bool:
-        """Return whether tags or services change.
+        """Return whether `request` would change the node's tags or services.
 
-        Raise `UserError` if they are too large or alter an agent-managed tag.
+        Raise `UserError` if the request exceeds the size limit or alters an agent-managed tag.
         """
         services, touched = self._requested_services(request), {*request.set, *request.delete}
         config = self._context.config
@@ -261,9 +268,9 @@ class AnnouncedTags(Announcer):
     # --- health -------------------------------------------------------------------------------------------------------
 
     def report_health(self, request: HealthRequest) -> None:
-        """Keep passing services up for another lease, and mark failing ones down.
+        """Mark passing services as up for the next `request.lease` seconds, and failing services as down.
 
-        Unknown services are ignored, because the worker may see a reload first.
+        Unknown services are ignored, because the worker may load a new configuration before the detector does.
         """
         for service in self.services:
             if service.id in request.passing:
@@ -275,7 +282,10 @@ class AnnouncedTags(Announcer):
         self._expire_results()
 
     def _start_checks(self, file: bytes | None) -> None:
-        """Restore the services that passed before a restart. Defer the first announcement for the other checks."""
+        """Restore the health saved before a restart.
+
+        Delay announcing the node's tags if any service's health is unknown.
+        """
         context = self._context
         passing: set[tuple[str, int]] = set()
         if file:
@@ -332,7 +342,7 @@ class AnnouncedTags(Announcer):
     # --- drains -------------------------------------------------------------------------------------------------------
 
     def request_drain(self, id: RequestId, request: DrainRequest) -> None:
-        """Begin or end a drain. Raise `UserError` before any change."""
+        """Drain or undrain local services. An invalid request raises `UserError` and changes nothing."""
         drained = [drain.service for drain in self.drains.values()]
         # A mistyped name must not succeed. But a drain can be ended after a reload has removed its service, and the
         # undrain of a rollout is never refused, because the worker repeats it until it works.
@@ -362,7 +372,7 @@ class AnnouncedTags(Announcer):
     # --- announcing ---------------------------------------------------------------------------------------------------
 
     def after_update(self, action: Callable[[], None]) -> None:
-        """Call `action` once the current state has been announced."""
+        """Call `action` once all pending tag changes have been announced."""
         self._after_update.append(action)
         self._plan_update()
 
@@ -390,7 +400,7 @@ class AnnouncedTags(Announcer):
 
 
 def _target(service: LocalService) -> tuple[str, str, int, bool]:
-    """Return the fields that identify what a check tests. A change of tags or weights leaves its result valid."""
+    """Return the fields of a service that invalidate its health check results when they change."""
     return (
         service.id,
         "" if service.definition is None else service.definition.address,

@@ -1,6 +1,6 @@
-"""Answers members that ask why local services are down, with the drains and the worker's check results.
+"""Answers members that ask why a local service is down, by sending them this node's check results and active drains.
 
-The query is a ping with a payload (`cause_queries`). Concurrent queries share one request to the worker.
+The question arrives as an internal query (see `cause_queries`). Concurrent queries share one request to the worker.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from serfmp.services.causes import RESPONSE_LIMIT, Audience, disclose, encode_ca
 from serfmp.services.detector.announced_tags import AnnouncedTags
 
 CAUSES_PREFIX: Final = b"causes:"
-"""Start of the payload of a ping that asks why services are down. The name of one service may follow."""
+"""Payload prefix of the query that asks why services are down. A service name may follow."""
 
 CAUSES_RATE: Final[Annotated[int, Bound("further ones get no response", "serfmp.query.causes_refused")]] = 20
 """Maximum number of queries per second that a node answers about why its services are down."""
@@ -29,7 +29,7 @@ CHECKS_TIMEOUT: Final = 0.9
 
 
 class CauseResponder:
-    """Answers the ping queries that ask why local services are down, within `CHECKS_TIMEOUT`."""
+    """Tells other members why local services are down. It waits at most `CHECKS_TIMEOUT` for the check results."""
 
     def __init__(self, context: Context, queries: ReceivedQueries, tags: AnnouncedTags) -> None:
         self._context = context

@@ -1,11 +1,11 @@
-"""Decides when a flapping service of the local node must not be damped (`serfmp.services.health`).
+"""Decides when to skip flap damping, which keeps a repeatedly failing service marked as down for a while.
 
-The worker has no copy of the members, so it asks while a service is down after a *fall*, a change from passing to
-failing. Past falls are forgotten:
+The worker applies damping (`serfmp.services.health`), but this decision needs the detector's member list. A service's
+failure history is cleared in two cases:
 
-* if no instance on another node is usable. The cause is then likely shared, and damping would prolong the outage.
-  Forgetting also stops the first instance that returns from keeping the others down.
-* during a drain, because the service is stopped on purpose then, and after `undrain`.
+* No other node has a usable instance. The cause is probably shared, and damping would prolong the outage. With their
+  histories cleared, the remaining instances are not held down when the first one recovers.
+* The node or any of its services is drained or was just undrained, so the stop was probably deliberate.
 """
 
 from __future__ import annotations
@@ -28,13 +28,16 @@ class Damping:
         self._requested_at = -math.inf
 
     def note_drain_request(self) -> None:
-        """Exempt all failures so far from flap damping. So `undrain` ends damping even if the node was not drained."""
+        """Reset flap damping. Every drain or undrain request does this, even if the node was not drained."""
         self._requested_at = self._context.now
 
     def find_excused(
         self, fall_ages: Mapping[str, float], names: Mapping[str, str], *, is_drained: bool
     ) -> tuple[str, ...]:
-        """Return the IDs of the instances whose failures are exempt from damping. `names` maps IDs to services."""
+        """Return the IDs of failing instances that should not be held down for flapping.
+
+        `names` maps IDs to services.
+        """
         since_request = self._context.now - self._requested_at
         return tuple(
             id

@@ -1,9 +1,9 @@
-"""Feeds facts to the rules in `serfmp.model.doubt`, and publishes whether the agent's view may be stale.
+"""Tracks and publishes whether the agent's view of the cluster may be stale (see `serfmp.model.doubt`).
 
-The live and the lost members are stored in `state_dir`, so that the peak cluster size and the last known instances
-survive a restart. The file is MessagePack: the wall time of the write, and a list with name, address, port, encoded
-tags and versions of each member, the seconds since it was last seen, whether it was alive, its record, and whether a
-new member has taken its place.
+Live and recently failed members are saved in `state_dir`, so that the peak cluster size and the last known instances
+survive a restart. The MessagePack file holds a wall-clock timestamp and one row per member: name, address, port,
+encoded tags, versions, seconds since last seen, whether it was alive, service record, and whether a new member has
+replaced it.
 """
 
 from __future__ import annotations
@@ -44,25 +44,25 @@ from serfmp.wire.msgpack_raw import flag, integer, items, pack, raw, read_value,
 from serfmp.wire.tags import encode_tags
 
 REVIEW_PERIOD: Final = 0.5
-"""Seconds between reviews of the lost members while the agent's view may be stale."""
+"""Seconds between checks for unreachable members that can be forgotten, while the agent's view may be stale."""
 
 REWRITE_PERIOD: Final = 60.0
-"""Maximum seconds between writes of the state file. After a restart, its timestamp shows the member list's age."""
+"""Maximum seconds between saves of the member list, so that a restarted agent can tell the list's age."""
 
 MEMBERS_PER_SECOND: Final = 1000
 """Maximum members written to the state file per second. This spaces out the writes in a large cluster."""
 
 RECORD_RATE: Final = 256 * 1024
-"""Maximum bytes of service records encoded for the state file per second."""
+"""Rate limit for saving members' service records to the state file, in bytes per second."""
 
 _read_port: Final = integer(0, 65535)
 
 
 class DoubtTracker:
-    """Tracks the member table to decide whether the agent's view may be stale. `ServicesPart` calls `end_batch`."""
+    """Watches membership changes to decide whether the agent's view of the cluster may be stale."""
 
     def __init__(self, core: CoreAccess, saved: SavedServices, file: bytes | None) -> None:
-        """Restore the lost members from the journal or, after an agent restart, from `file` or the snapshot."""
+        """Restore the previously known members, from `saved` after a detector crash or from disk after a restart."""
         context, config, known = core.context, core.context.config, core.known
         self._context = context
         self._members = core.members
@@ -70,14 +70,14 @@ class DoubtTracker:
         self._isolation = core.isolation
         self._created_at, self._unanswered_at = context.now, -math.inf
         self._living = {row.name for row in self._members if row.status is not MemberStatus.FAILED} | {config.node}
-        """The members that are alive or have left.
+        """The names of the members that have not failed.
 
-        The latter are included so that they do not count as new on return.
+        Members that left gracefully are included, so that they are not mistaken for new members when they rejoin.
         """
         self._named_only: set[str] = set()
         """The lost members of which only the name is known (`_known_by_name`)."""
         self._awaited_records: dict[str, float] = {}
-        """By member: the time until which its missing service record marks the agent's view as stale."""
+        """The deadline for fetching each member's service record. The cluster view counts as stale while waiting."""
         self._offering: dict[str, LostMember] = {}
         """The recently failed members that offered services, by name."""
         self._changed: set[str] = set()
@@ -108,21 +108,22 @@ class DoubtTracker:
 
     @property
     def stale_members(self) -> dict[str, LostMember]:
-        """The rows of `LOST_TABLE`: lost members with services. Empty while the agent's view is current."""
+        """The recently failed members that offered services. Empty unless the agent's cluster data may be stale."""
         return {} if self.completeness.doubt is Doubt.NONE else self._offering
 
     # --- facts --------------------------------------------------------------------------------------------------------
 
     def _note_verdict(self, _name: str, suspected_at: float) -> None:
-        """When a suspect is declared failed, record the time if no member answered us during the suspicion.
+        """Handle a member's failure by checking whether the local node may be the one that is isolated.
 
-        Merely receiving packets does not prove that ours get through.
+        Isolation is assumed if no member has replied since `suspected_at`, because only replies prove that outgoing
+        packets get through.
         """
         if max(self._isolation.answered_at, self._created_at) < suspected_at:
             self._unanswered_at = self._context.now
 
     def end_batch(self) -> None:
-        """Process this batch's member changes, and reassess whether the view may be stale."""
+        """Process the latest membership changes, and reassess whether the agent's cluster view may be stale."""
         changed = self._members.changed
         for name in changed:
             self._follow(name)
@@ -153,10 +154,10 @@ class DoubtTracker:
             self._living.add(name)
 
     def await_record(self, name: str, seconds: float) -> None:
-        """Treat the view as stale for up to `seconds` while a member's service record is fetched.
+        """Treat the cluster view as stale until a member's service record arrives, for at most `seconds`.
 
-        `end_awaiting` ends the wait early. This has no effect on a joined agent whose view is current: there, a record
-        in transit is as normal as a join in transit.
+        This applies only while the agent is joining or its view is already stale. In normal operation, a briefly
+        missing record is expected.
         """
         if self.completeness.doubt is not Doubt.NONE or not self._standing.has_joined:
             self._awaited_records.setdefault(name, self._context.now + seconds)
@@ -217,7 +218,10 @@ class DoubtTracker:
             self._review_timer = context.after(GRACE if is_sure else REVIEW_PERIOD, self._review)
 
     def _save_changes(self) -> set[str]:
-        """Journal the lost members and the tracker state. Return the names whose `_offering` entries changed."""
+        """Save the tracker's state for crash recovery.
+
+        Return the service hosts whose entries in `peak.lost` changed since the last call.
+        """
         changes, peak, changed = self._context.changes, self.peak, set()
         while self._changed:
             name = self._changed.pop()
@@ -237,9 +241,10 @@ class DoubtTracker:
         return changed
 
     def _publish(self, before: Completeness, changed: set[str]) -> None:
-        """Publish whether the view is stale, and the unreachable members whose last known instances may be served.
+        """Tell the other processes whether the cluster view is stale, and which last known instances they may serve.
 
-        Additions precede this batch's member changes and removals follow them, so that no service is briefly empty.
+        Last known instances are added before the pending membership changes are published, and removed only afterwards.
+        This order ensures that no service briefly appears empty.
         """
         context, completeness, lists = self._context, self.completeness, self.stale_members
         if (before.doubt is Doubt.NONE) != (completeness.doubt is Doubt.NONE):
@@ -257,7 +262,7 @@ class DoubtTracker:
             self._log()
 
     def _log(self) -> None:
-        """Log when stale answers begin and end, except for those in the first seconds after a restart."""
+        """Log when service lookups start or stop falling back to stale data. Stay quiet just after a restart."""
         context, rows = self._context, self.stale_members
         context.gauge("serfmp.services.remembered", len(rows))
         is_keeping = bool(rows) and context.now >= self._started + GRACE
@@ -309,7 +314,7 @@ class DoubtTracker:
                 yield *head, now - lost.at, lost.is_fresh, member.record, is_replaced
 
     def _restore(self, file: bytes) -> None:
-        """Load the members in the previous agent's file as lost members, skipping any that have expired."""
+        """Load the members saved before the agent restarted, and treat the unexpired ones as recently failed."""
         context, peak = self._context, self.peak
         written, stored = items(read_value(file))
         age = max(0.0, context.wall_time() - real(written))
@@ -325,6 +330,6 @@ class DoubtTracker:
 def _known_by_name(name: str) -> Member:
     """Return a placeholder for a member known only from the snapshot.
 
-    It counts toward the peak cluster size, but is never served.
+    It counts toward the cluster size in partition detection, but clients never see it.
     """
     return Member(name, bytes(4), 0, {}, MemberStatus.ALIVE, (0, 0, 0, 0, 0, 0))

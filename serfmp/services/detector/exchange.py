@@ -1,14 +1,12 @@
-"""Keeps a copy of each member's record, and gives copies to members that ask (docs/internals/protocol/records.md).
+"""Replicates each member's service record, the list of its service instances (docs/internals/protocol/records.md).
 
-A member's tag names the hash of its record. Gossip already orders, repairs and forgets tags, so records need no
-versions, clocks or tombstones of their own: a copy is current if it has that hash, and is removed with its member.
+Each member advertises the hash of its record in a node tag. A copy of the record is current if it matches that hash,
+and is deleted with its member. Gossip already keeps tags consistent, so records need no versions, clocks or tombstones.
+When a member's hash changes, a fetch is queued. If no matching record arrives within `ANSWER_TIME`, the request is
+retried with backoff.
 
-    tag changes ──> waiting ──a place is free──> asked ──the answer has the hash──> done
-                       ^                           │
-                       └────── paused <──ANSWER_TIME
-
-The previous copy stays in use meanwhile. Every second request goes to a member other than the owner, so a record
-arrives even if the link to its owner is down, or the owner has failed.
+The previous copy stays in use until the fetch completes. Requests alternate between the record's owner and another
+member, so the record can arrive even if its owner is unreachable or has failed.
 """
 
 from __future__ import annotations
@@ -57,7 +55,10 @@ ANSWER_TIME: Final = 0.25
 """Seconds after which a request for a service record counts as unanswered."""
 
 QUICK_QUESTIONS: Final = 4
-"""Number of record requests before exponential backoff begins. A member that is gone gets no more than these."""
+"""How many times to request a member's service instances before backing off.
+
+If the member has failed or left, the agent gives up instead.
+"""
 
 LONGEST_PAUSE: Final = 8.0
 
@@ -65,21 +66,24 @@ WARNED_QUESTIONS: Final = 9
 """Number of unanswered requests after which the agent logs that its copy of a service record is outdated."""
 
 AWAITED_TIME: Final = 30.0
-"""Maximum seconds for which a missing service record keeps the view stale, on a new or already stale agent."""
+"""Maximum seconds that a joining or recovering agent reports stale data while fetching a member's service instances."""
 
 
 class _Fetch(msgspec.Struct):
     digest: str
     questions: int = 0
     unanswered: int = 0
-    """Unanswered requests since our copy was last current. A new hash, possible every second, does not reset this."""
+    """Unanswered requests since the cached service record was last up to date.
+
+    The count is not reset when the record changes again, which can happen every second.
+    """
     timer: CoreTimer = NO_TIMER
 
 
 class RecordExchange:
-    """The copies of all members' service records.
+    """Fetches and caches all members' service records.
 
-    `ServicesPart` calls `end_batch` here first, then on `DoubtTracker`.
+    Call its `end_batch` before `DoubtTracker.end_batch`, which must know about missing records.
     """
 
     def __init__(self, context: Context, members: Members, doubts: DoubtTracker, saved: SavedServices) -> None:
@@ -104,7 +108,7 @@ class RecordExchange:
             self._follow(row.name)
 
     def end_batch(self, own: RecordVersion | None) -> None:
-        """Fetch the records whose advertised hashes changed in this batch. `own` is the announced local record."""
+        """Start fetching the service records that changed since the last call. `own` is the local node's record."""
         self._keep_own(own or NO_RECORD)
         for name in self._members.changed:
             self._follow(name)
@@ -163,7 +167,7 @@ class RecordExchange:
         self._context.gauge("serfmp.records.bytes", self._size)
 
     def _follow(self, name: str) -> None:
-        """Start or stop fetching a member's service record, so that our copy comes to match the hash in its tag."""
+        """Start fetching a member's service instances if our copy is outdated, or stop if it is current."""
         if name == self._own:
             return
         row = self._members.get(name)
@@ -262,7 +266,10 @@ class RecordExchange:
     # --- answering ----------------------------------------------------------------------------------------------------
 
     def _answer(self, question: RecordWanted, asker: Endpoint) -> None:
-        """Send a requested record to the asker's address in the member table, so forgeries cannot redirect it."""
+        """Send a peer the service instances that it requested.
+
+        `asker` must come from the member table, because a packet's source address can be forged.
+        """
         current = self._copies.get(question.node, NO_RECORD)
         earlier = self._own_versions if question.node == self._own else {}
         wanted = current if current.digest == question.digest else earlier.get(question.digest, NO_RECORD)

@@ -1,4 +1,4 @@
-"""Builds the service record of the local node from its configured services, its registrations and its drains."""
+"""Builds the local node's service record: the list of its service instances and their states."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from serfmp.model.services.records import (
 
 
 class OwnRecord:
-    """Builds and caches the local service record, which is needed after every check result but rarely changes."""
+    """Builds and caches the node's service instance list, which is read often but rarely changes."""
 
     def __init__(self, saved: bytes) -> None:
         """Start from `saved`, the service record announced before the detector restarted."""
@@ -96,7 +96,10 @@ class OwnRecord:
 
 
 def describe_configured(service: LocalService, *, is_passing: bool, has_tag: bool) -> RecordedInstance:
-    """Return a configured service's record entry. Its checks are merged into one that also reflects flap damping."""
+    """Describe a configured service for other members, with a single check that represents its overall health.
+
+    That check also fails while the service is held down for flapping.
+    """
     definition = service.definition or ServiceDefinition(service.name, service.name, service.port)
     verdict = Verdict.PASSING if is_passing else Verdict.CRITICAL
     check = InstanceCheck(f"service:{definition.id}", f"Service '{definition.name}' check", verdict)

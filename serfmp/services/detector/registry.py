@@ -1,13 +1,12 @@
 """The instances that applications have registered with the local agent, and the states of their checks.
 
 A check passes only until its deadline, which is extended by a heartbeat from the application or a result from the
-worker. Unless the state changes, that costs no gossip and no write to the disk.
+worker. Only a change of state causes gossip or a disk write.
 
-Applications do not register again when their agent restarts. So registrations are in the journal and in a file, and
-they are part of the next agent's first announcement. After a reboot, an instance on this host is served again only once
-its checks pass.
+Applications do not register again when their agent restarts. So registrations are saved, and a restarted agent
+advertises them immediately. After a reboot, an instance on this host is served again only once its checks pass.
 
-The file is MessagePack: the ID of the boot, and the list of registrations.
+The state file holds `(host boot ID, registrations)` as MessagePack.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from serfmp.services.detector.saved import REGISTRATIONS_FILE, SavedServices
 from serfmp.wire.address import to_text
 
 RESTORED_TIME: Final = 10.0
-"""Seconds for which a restored or newly registered TCP or HTTP check keeps its initial state without a result."""
+"""Seconds that a registered TCP or HTTP check has to produce its first result before turning critical."""
 
 OUTPUT_LIMIT: Final[
     Annotated[int, Bound("the beginning is kept", memory="it * model.services.records:INSTANCES_LIMIT")]
@@ -49,7 +48,7 @@ class _Deadline(StrEnum):
     RESULT = "result"
     """The deadline of a check, at which it becomes critical."""
     REMOVAL = "removal"
-    """The deadline of a critical check, at which its instance is removed."""
+    """When a service instance is deregistered because its check keeps failing."""
 
 
 class Registry:
@@ -63,12 +62,12 @@ class Registry:
         self.instances = {id: describe_registered(row) for id, row in self.rows.items()}
         """The registered instances as other members see them, by ID."""
         self.on_change: Callable[[], None] = lambda: None
-        """Called once after each request, report or timer that changed `instances`."""
+        """Called once after each batch of changes to `instances`."""
         self._has_changed = False
         self.validate_room: Callable[[RecordedInstance], None] = lambda _instance: None
         """Raises `UserError` if the node cannot announce this new or changed instance."""
         self._owners = {check.id: id for id, row in self.rows.items() for check in row.checks}
-        """ID of the instance, by the ID of its check."""
+        """Maps each check ID to its instance's ID."""
         self._deadlines = saved.registry_deadline
         self._heartbeats: dict[str, float] = {}
         """When this detector process last received a heartbeat, by check ID. Checks without one yet are absent."""
@@ -85,7 +84,8 @@ class Registry:
     def configure(self, services: Sequence[Registration]) -> None:
         """Replace the configured services that have TTL checks.
 
-        Unlike registered services, they may check any host, and their limits are already validated.
+        The caller must have validated them. The restrictions on runtime registrations do not apply, so their checks may
+        connect to any host.
         """
         ids = {service.definition.id for service in services}
         for id in [id for id, row in self.rows.items() if row.is_configured and id not in ids]:
@@ -98,7 +98,10 @@ class Registry:
         self._finish()
 
     def request(self, id: RequestId, request: requests.RegistryRequest) -> None:
-        """Apply a request. Answer once saved (immediately for heartbeats). Raise `UserError` before any change."""
+        """Apply a registry change, and reply once it is saved (immediately for heartbeats).
+
+        An invalid request raises `UserError` and changes nothing.
+        """
         before = dict(self.rows)
         match request:
             case requests.RegisterRequest():
@@ -291,7 +294,10 @@ class Registry:
             self._watch(check, check.ttl or RESTORED_TIME)
 
     def _watch(self, check: RegisteredCheck, seconds: float) -> None:
-        """Expire a check in `seconds`. For a critical check, schedule its instance's removal instead, if enabled."""
+        """Schedule a check to turn critical in `seconds`.
+
+        If the check is already critical and has `remove_after` set, schedule the removal of its instance instead.
+        """
         is_critical = check.verdict is Verdict.CRITICAL
         self._set_deadline(_Deadline.RESULT, check.id, None if is_critical else seconds)
         is_removed = is_critical and check.remove_after
@@ -338,13 +344,20 @@ class Registry:
         return msgspec.msgpack.encode((self._context.config.boot, list(self.rows.values())))
 
     def _is_on_this_host(self, row: Registration) -> bool:
-        """Return whether an instance runs on this host, so a reboot stops it. 0.4.0 files lack `has_host_address`."""
+        """Return whether a registered instance runs on this host.
+
+        Registrations saved by version 0.4.0 lack the `has_host_address` flag, so the instance's address is used as a
+        fallback.
+        """
         config, address = self._context.config, row.definition.address
         is_loopback = address in {"localhost", "::1"} or address.startswith("127.")
         return row.has_host_address or is_loopback or address in {"", config.node, to_text(config.address)}
 
     def _restore(self, file: bytes) -> None:
-        """Load the registrations from the state file. Check deadlines restart, as none could be met during downtime."""
+        """Load the saved registrations.
+
+        Each check gets a new deadline, since a stopped agent receives no heartbeats.
+        """
         boot, rows = msgspec.msgpack.decode(file, type=tuple[str, list[Registration]])
         has_rebooted = boot != self._context.config.boot
         for stored in rows:
@@ -362,8 +375,8 @@ class Registry:
 
 
 def _make_storable(text: str) -> str:
-    """Return the beginning of a client's text, with U+FFFD for each byte that is not UTF-8.
+    """Truncate a client's text, and replace invalid UTF-8 with U+FFFD so that the text can be saved and replicated.
 
-    `tail -c` cuts within a character, and a job may log in Latin-1. The file and the record can hold only UTF-8.
+    Invalid UTF-8 is normal here: `tail -c` splits characters, and jobs may log in Latin-1.
     """
     return re.sub(r"[\ud800-\udfff]", "\ufffd", text[:OUTPUT_LIMIT])

@@ -1,4 +1,4 @@
-"""Service state saved in the journal for a restarted detector, and the state file names for a restarted agent."""
+"""Defines the service state that survives detector and agent restarts."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ class SavedServices(msgspec.Struct):
     services: tuple[LocalService, ...] | None = None
     """The local services; None unless the detector process has restarted."""
     result_deadline: dict[str, float] = {}
-    """Time until which each passing service stays up."""
+    """When each service's passing check result expires."""
     drain: dict[str, Drain] = {}
     wrote_drains: bool = False
-    """Whether this agent has begun to write the state file that stores its drains."""
+    """Whether a save of the drained services was ever started, and so may have been interrupted."""
     lost: dict[str, LostMember] = {}
     doubts: tuple[float, bool, int, float] | None = None
-    """`DoubtTracker` state: the agent's start time, `Facts.had_cluster`, `Peak.shortfall` and `Peak.doubted_until`."""
+    """Partition detection state: `(agent start time, had peers, missing member count, end of suspected partition)`."""
     record: dict[str, bytes] = {}
     record_version: dict[str, tuple[str, int]] = {}
     """Hash and size of each member's service record, saved because recomputing them would delay the first probe."""

@@ -1,7 +1,7 @@
-"""The services whose checks passed when an agent stopped for a restart, as a file in `state_dir` for the next agent.
+"""Saves which services are healthy in `state_dir`, so that they stay up across an agent restart.
 
-The file has the monotonic and the wall time of the stop. Both clocks must show the same short age: after a reboot or a
-suspend of the host they differ, and the services may not run.
+The file is trusted only if it is recent by both the monotonic and the wall clock. The clocks disagree after a reboot or
+suspend, when the services may have stopped.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from serfmp.wire.errors import WireError
 from serfmp.wire.msgpack_raw import items, pack, read_value, real, text, u16
 
 VALID_FOR: Final = 15.0
-"""Seconds after the agent stops for which its stored check states remain valid."""
+"""Saved check states expire this many seconds after the agent stops."""
 
 CLOCK_TOLERANCE: Final = 1.0
-"""Maximum seconds by which the file's age may differ between the monotonic clock and the wall clock."""
+"""Maximum seconds by which the monotonic and wall clocks may disagree on the age of saved check states."""
 
 
 def encode_passing(context: Context, services: Iterable[LocalService]) -> bytes:

@@ -31,10 +31,10 @@ INSTANCES_PER_STEP: Final = 512
 """Number of instances encoded per loop iteration. Encoding a whole large cluster takes over a second."""
 
 CHECKS_TIMEOUT: Final = 1.0
-"""Seconds for the worker to describe its checks. If it hangs, the client gets the instances without them."""
+"""Seconds to wait for the worker's check results before replying to the client without them."""
 
 CAUSES_TIMEOUT: Final = 5.0
-"""Seconds to wait for the detector to query other nodes. Its own timeout is less than half of this."""
+"""Seconds to wait for failure details from other nodes. More than twice the detector's own query timeout."""
 
 
 def _drain_map(row: Drain) -> rpc.Drain:
@@ -47,7 +47,7 @@ def _causes_map(causes: Causes) -> rpc.Causes:
 
 
 class ServiceCommands(CommandGroup):
-    """The commands about the services of the cluster, and about the checks and drains of the local node."""
+    """Implements the RPC commands that list, drain and undrain services."""
 
     def _do_services(self, client: Connection, request: ClientRequest, body: rpc.ServiceQuestion) -> None:
         name, ask = body["Name"] and service_key(body["Name"]), tuple(body["Ask"])
@@ -117,9 +117,9 @@ class ServiceCommands(CommandGroup):
             )
 
     def _encode_instances(self, name: str, stale: list[Instance], body: rpc.Services) -> Iterator[bytes]:
-        """Encode `body` with the instances of one or all services, sorted by service and node.
+        """Encode a `services` response incrementally, yielding b"" between steps and finally the result.
 
-        Yield b"" after each batch, and finally the result.
+        An empty `name` selects all services.
         """
         prefix = (TAG_PREFIX + name).encode()
         records = self._replica.records

@@ -1,4 +1,4 @@
-"""Answers the RPC commands about registrations. Only an agent with `registration` imports it.
+"""Answers the RPC commands for service registration. Imported only if the `registration` setting is on.
 
 Changes go to the detector. This process's copy of the registrations is updated before the detector's answer arrives.
 """
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class RegistryCommands(CommandGroup):
-    """The commands in `serfmp.model.rpc_commands.REGISTRATION_COMMANDS`."""
+    """Implements the RPC commands for service registration."""
 
     def __init__(self, child: Child, detector: DetectorChannel, replica: AgentCopy, limited_log: LimitedLog) -> None:
         super().__init__(child, detector, replica, limited_log)

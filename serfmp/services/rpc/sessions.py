@@ -1,11 +1,11 @@
-"""Keeps registrations for as long as their *sessions*, the connections that made them, are open.
+"""Keeps a service instance registered while the client connection that registered it (its *session*) is open.
 
-The kernel closes the connection of a killed program immediately, and keeps a busy program's open. So a session needs no
-renewal. If this process or the agent exits, the registrations stay, and their programs have `LEASE` seconds to connect
-again. Only the time in which this process runs counts, because no program can connect during a stall.
+Sessions need no keep-alives: the kernel closes the connection when a program dies, but not when it is merely busy. If
+the rpc process or the agent restarts, registrations are kept for `LEASE` seconds so that their programs can reconnect.
+That countdown pauses while this process is stalled, because no program can connect then.
 
-One ID can have several sessions, such as the old and the new process of an application during its restart. The
-registration of the latest session counts, and the instance stays until all have ended.
+Several sessions can register the same ID, as when an application's old and new processes overlap during a restart. The
+newest session defines the instance, which stays registered until all sessions have closed.
 """
 
 from __future__ import annotations
@@ -27,36 +27,39 @@ if TYPE_CHECKING:
     from serfmp.process.loop import Loop
 
 LEASE: Final = 15.0
-"""Seconds that a program has to reconnect after an agent or RPC process restart. It may be blocked in a long call."""
+"""Seconds to wait for a client to reconnect after an agent or RPC process restart. Allows for busy clients."""
 
 REVIEW_PERIOD: Final = 2.0
 """Seconds between reconciliations of the registrations with the client connections that hold them."""
 
 
 class Sessions:
-    """Tracks the connections (sessions) that keep registrations alive. `registered` mirrors the detector's table."""
+    """Tracks *sessions*: client connections that keep a service instance registered while they are open."""
 
     def __init__(self, loop: Loop, detector: DetectorChannel, registered: Mapping[str, Registration]) -> None:
         self._detector = detector
         self._registered = registered
         self._sessions: dict[str, dict[Connection, Registration]] = {}
-        """The sessions by the ID of the instance, the latest session last."""
+        """Maps each instance ID to the connections that registered it, newest last."""
         self._waited: dict[str, float] = {}
         """Seconds for which each disconnected registration has waited for its client to reconnect."""
         self._repairs = 0
-        """Number of repair requests from `_review` that the detector has not answered."""
+        """Number of unanswered register and deregister requests sent by `_review`."""
         loop.call_every(REVIEW_PERIOD, self._review)
 
     def has_session(self, client: Connection, id: str) -> bool:
-        """Return whether this connection holds the instance's registration."""
+        """Return whether `client` is keeping the service instance `id` registered."""
         return client in self._sessions.get(id, {})
 
     def is_later(self, client: Connection) -> bool:
-        """Return whether an earlier connection also holds an instance that this connection holds."""
+        """Return whether another open connection registered the same service instance before `client` did."""
         return any(client in sessions and client is not next(iter(sessions)) for sessions in self._sessions.values())
 
     def add(self, client: Connection, registration: Registration) -> Registration:
-        """Make a connection the latest session, and return the registration for the detector. Raise `UserError`."""
+        """Make a registration last only while `client` is connected, and return a copy with its `lease` set.
+
+        Raise `UserError` if this would be the connection's second instance, or a check sets `remove_after`.
+        """
         id = registration.definition.id
         if client.on_close is not None and not self.has_session(client, id):
             raise UserError("a connection can hold only one instance; open another connection")
@@ -73,7 +76,10 @@ class Sessions:
         return sessions[client]
 
     def remove(self, client: Connection, id: str) -> RegisterRequest | DeregisterRequest:
-        """End a session. Return a request that restores the latest remaining session's registration, or deregisters."""
+        """Detach a connection from an instance, and return the request to send to the detector.
+
+        If other connections registered the same ID, the request restores the newest remaining definition.
+        """
         client.on_close = None
         sessions = self._sessions[id]
         del sessions[client]
@@ -86,7 +92,7 @@ class Sessions:
         return RegisterRequest(self._latest(id))
 
     def release(self, client: Connection, id: str) -> None:
-        """End the session of a connection, if it has one, without waiting for the detector."""
+        """Drop a connection's registration of the instance `id`, if any, without waiting for confirmation."""
         if self.has_session(client, id):
             self._detector.ask(self.remove(client, id), _ignore_answer)
 
@@ -94,7 +100,7 @@ class Sessions:
         return next(reversed(self._sessions[id].values()))
 
     def _review(self) -> None:
-        """Deregister instances whose programs did not reconnect, and re-register missing ones that have a session."""
+        """Deregister instances whose clients did not reconnect, and restore any that connected clients have lost."""
         abandoned = [id for id, row in self._registered.items() if row.lease and id not in self._sessions]
         self._waited = {id: self._waited[id] + REVIEW_PERIOD if id in self._waited else 0.0 for id in abandoned}
         if self._repairs:  # otherwise they would pile up while the detector is restarted

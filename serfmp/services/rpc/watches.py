@@ -1,8 +1,8 @@
-"""Answers `service-watch`: sends a client the instances of one service, and then their changes.
+"""Implements the `service-watch` RPC command, which streams a service's instances and their changes to a client.
 
-Each message is the difference between the last list sent and the current one. So a client that reads slowly
-skips lists, but never gets a mixture of two, and its queue needs no limit. All clients that watch a service share one
-`_Feed`. The list is that of DNS and HTTP (`serfmp.model.services.answers`).
+Each message is the difference between the last list sent and the current one. A slow client therefore skips
+intermediate states but always sees a consistent list, and its queue needs no limit. All clients that watch a service
+share one `_Feed`. They see the same instances as DNS and HTTP clients (`serfmp.model.services.answers`).
 """
 
 from __future__ import annotations
@@ -49,15 +49,18 @@ class _Feed:
         self._replica = replica
         self.watchers: dict[_ListQueue, Connection] = {}
         self.unread = {*replica.rows, *replica.lost}
-        """The nodes that may have changed since `read_node`."""
+        """The nodes whose instances may have changed and must be reread."""
         self._known: dict[str, list[Instance]] = {}
         self._lost: dict[str, list[Instance]] = {}
         """The last known instances of lost members, by node. Nodes without instances are omitted."""
         self._is_known = False
-        """Whether the service ever had an instance here. If so, even a new agent can trust an empty list."""
+        """Whether this feed has ever seen an instance.
+
+        If so, an empty list means "gone" rather than "not discovered yet".
+        """
 
     def read_node(self, node: str, known: list[Instance], lost: list[Instance]) -> None:
-        """Store a node's known and lost instances of this service."""
+        """Store a node's instances: `known` are current, and `lost` date from before the node became unreachable."""
         self.unread.discard(node)
         for by_node, instances in (self._known, known), (self._lost, lost):
             by_node[node] = [one for one in instances if one.service == self._name]
@@ -65,7 +68,7 @@ class _Feed:
                 del by_node[node]
 
     def make_list(self) -> _List:
-        """Return the service's current instance list. `unread` must be empty."""
+        """Return the service's current instance list. Call `read_node` for every changed node first."""
         lost = [(self._replica.lost[node], one) for node, instances in self._lost.items() for one in instances]
         found = assemble(chain.from_iterable(self._known.values()), lost)
         completeness = self._replica.completeness
@@ -97,7 +100,7 @@ class _ListQueue(ChangeQueue):
         return False
 
     def offer(self, present: _List) -> None:
-        """Queue a list, replacing any unsent one, unless the client already has it."""
+        """Make `present` the next instance list to send, unless it equals the last list sent."""
         self.present = None if present == self._sent else present
 
     def take(self) -> bytes:
@@ -111,7 +114,7 @@ class _ListQueue(ChangeQueue):
 
 
 class ServiceWatches(CommandGroup):
-    """The command `service-watch`. It costs nothing while no client watches."""
+    """Streams changes in a service's instances to `service-watch` clients."""
 
     def __init__(self, child: Child, detector: DetectorChannel, replica: AgentCopy, limited_log: LimitedLog) -> None:
         super().__init__(child, detector, replica, limited_log)
@@ -144,7 +147,7 @@ class ServiceWatches(CommandGroup):
             self._child.loop.call_soon(self._step)
 
     def _step(self) -> None:
-        """Read a batch of changed nodes. Once all are read, queue the new lists for the clients."""
+        """Refresh the cached service instances for one batch of changed nodes. Notify watchers after the last batch."""
         self._is_planned = False
         self._forget_ended()
         unread = {node for feed in self._feeds.values() for node in feed.unread}

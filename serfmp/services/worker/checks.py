@@ -1,14 +1,14 @@
-"""Runs the health checks of the local services, and reports their states to the detector, which sets the tags.
+"""Runs the local services' health checks, and reports the results to the detector for gossiping.
 
-Checks go to the runner directly. They bypass the handler queues and the ledger, so they never wait behind a handler,
-and a restarted worker starts them afresh. Checks with the same period run together, which saves wake-ups.
+Unlike event handlers, checks are neither queued nor recorded for crash recovery. So they never wait behind a handler,
+and a restarted worker starts them afresh. Checks with the same interval run together, which saves wake-ups.
 
-A check has at most one run at a time. At its timeout the run counts as a failure, even if its processes cannot be
-killed; each period in which its own process survives is another failure. A result that points to a change of state is
-followed by the next run after `FOLLOW_UP`.
+Runs of the same check never overlap. A run that times out counts as a failure. If its process cannot be killed, another
+failure is counted at every interval until the process exits. By default, a check that starts succeeding, or whose
+connection is refused, reruns after only `FOLLOW_UP` seconds.
 
-The detector keeps a service passing only for `RESULT_TIME`. So the services of a worker that is stuck or cannot be
-restarted go down, and a quick restart of the worker changes no tag.
+The detector marks a service as down after `RESULT_TIME` seconds without a report. So a stuck or dead worker takes its
+services down, while a quick worker restart changes no tag.
 """
 
 import itertools
@@ -41,7 +41,7 @@ from serfmp.system.survivors import describe_survivors
 from serfmp.wire.address import to_text
 
 RESULT_TIME: Final = 10.0
-"""Seconds without a report after which the detector marks a service down. The watchdog replaces a worker sooner."""
+"""Seconds without a health report before a service is marked down. Long enough to replace a hung worker."""
 
 RENEWAL_PERIOD: Final = 2.0
 """Seconds between reports of unchanged check states to the detector."""
@@ -50,21 +50,24 @@ HOST_TIME: Final = 10.0
 """Seconds allowed for replacing the process that runs a Python check, excluding import time."""
 
 FOLLOW_UP: Final = 0.05
-"""Seconds before a recheck that confirms a state change. Two such delays plus gossip must fit into 0.4 s."""
+"""Seconds before rerunning a check to confirm a state change.
+
+Peers should learn of the change within 0.4 s, which must cover two such delays and the gossip.
+"""
 
 DAMPING_POLL: Final = 0.1
-"""Seconds between polls of the detector while a service is held down for flapping, or has just gone down."""
+"""Seconds between asking the detector whether flap damping still applies to a damped or newly failed service."""
 
 RELEASE_DELAY: Final = 0.2
-"""Seconds to wait before ending an instance's flap damping once no other instance passes.
+"""Seconds to wait before putting a flapping instance back in rotation because no other instance is usable.
 
-Other damped instances must also see that none passes, or the first to return would take all the load.
+The delay lets other nodes notice the outage too, so that their instances return together and share the load.
 """
 
 
 class _Check(msgspec.Struct, eq=False):
     key: str
-    """The key of its service in `Checks._services`."""
+    """The key under which `Checks._services` stores the service being checked."""
     spec: CheckSpec
     health: CheckHealth
     service: ServiceHealth
@@ -102,7 +105,10 @@ class Checks:
         self._detector = detector
         self._runner = runner
         self._services: dict[str, _Service] = {}
-        """The services that have checks, by ID. Each registered check counts as a service (`REGISTERED_PREFIX`)."""
+        """The checked services by ID. Each check registered at runtime gets a separate entry.
+
+        The keys of those entries start with `REGISTERED_PREFIX`.
+        """
         self._numbers = itertools.count(-1, -1)
         """Invocation IDs for check runs. They are negative, so they never collide with those of event handlers."""
         self._is_asking = False
@@ -110,9 +116,9 @@ class Checks:
         self._is_asking_damping = False
         self._damping_timer: Timer | None = None
         self.heartbeats: list[CheckStatus] = []
-        """The registered checks that the worker does not run. They appear in `rows`."""
+        """The statuses of the TTL checks, which the worker only reports and never runs."""
         self.on_result: list[Callable[[], None]] = []
-        """Called after each result."""
+        """Callbacks to run whenever a health check produces a result."""
         self._loop.call_every(RENEWAL_PERIOD, self._report_soon)
         # For as long as a service is down after a fall. `DAMPING_POLL` covers only the times in which a moment matters.
         self._loop.call_every(RENEWAL_PERIOD, self._ask_about_damping)
@@ -139,7 +145,7 @@ class Checks:
             self._cancel(check)
 
     def rows(self) -> list[CheckStatus]:
-        """Return the status of each check. Tokens are redacted, because read-only clients can see it."""
+        """Return the status of each check, with the agent's tokens redacted unless they all grant full access."""
         hide = Tokens(self._child.config).hide
         return [
             structs.replace(row, check=hide(row.check), error=hide(row.error), output=hide(row.output))
@@ -162,7 +168,7 @@ class Checks:
                 self._start(check, is_extra=True)
 
     def failing(self) -> dict[str, str]:
-        """Return the reason for each configured service with a failing check (`CheckHealth.keeps_failing`)."""
+        """Return a dict that maps the name of each failing configured service to its health check's error."""
         return self._describe(lambda health: health.keeps_failing)
 
     def keeps_failing(self, check_id: str) -> bool:
@@ -171,18 +177,24 @@ class Checks:
         return service is not None and service.checks[0].health.keeps_failing
 
     def unverified(self, since: float) -> dict[str, str]:
-        """Return the configured services with a check that has not passed `rise` runs in a row since this time."""
+        """Map each configured service not yet proven healthy to the reason.
+
+        Each check needs `rise` consecutive successes after the time `since`.
+        """
         return self._describe(lambda health: not health.is_verified(since))
 
     def unverified_registered(self, check_id: str, since: float) -> str:
-        """Return why a registered check has not passed `rise` runs in a row since this time; empty if it has."""
+        """Return why a registered check is not yet proven healthy, or "" if it is.
+
+        The check needs `rise` consecutive successes after the time `since`.
+        """
         service = self._services.get(REGISTERED_PREFIX + check_id)
         if service is None:
             return "the check has not run yet"
         return "" if service.checks[0].health.is_verified(since) else _describe_unverified(service.checks[0])
 
     def _describe(self, is_meant: Callable[[CheckHealth], bool]) -> dict[str, str]:
-        """Return, by configured service, the failure reason of the first check that `is_meant` selects."""
+        """Map each configured service to the error of its first check for which `is_meant` returns True."""
         reasons: dict[str, str] = {}
         for check in self._checks():
             if is_meant(check.health) and not check.key.startswith(REGISTERED_PREFIX):
@@ -199,10 +211,7 @@ class Checks:
         return structs.replace(check.status, is_passing=is_passing, held_for=held_for)
 
     def _configure_service(self, key: str, service: _Service, spec: ServiceSpec) -> None:
-        """Update a service's checks.
-
-        Each inherits the state of the old check with the same description, or else of a removed check.
-        """
+        """Update a service's checks after a reload, preserving the health state of unchanged and edited checks."""
         texts = _unique_texts(spec.checks)
         earlier = {check.status.check: check for check in service.checks}
         gone = [check for text, check in earlier.items() if text not in texts]
@@ -285,7 +294,7 @@ class Checks:
         check.deadline = self._loop.call_later(seconds, partial(self._on_timeout, check, run))
 
     def _takes_result(self, check: _Check) -> bool:
-        """Claim a run's result. Return True only for the first of its completion, its timeout and its cancellation."""
+        """Mark a check's run as finished. Return False if it had already completed, timed out or been cancelled."""
         if check.deadline is None:
             return False
         check.deadline.cancel()
@@ -337,7 +346,7 @@ class Checks:
             self._update(service)
 
     def _update(self, service: _Service) -> None:
-        """Derive the state of a service, and publish what has changed."""
+        """Recompute a service's health from its checks, and report changes to the detector and monitors."""
         health, now = service.health, self._loop.clock()
         before = health.is_passing
         health.update(now)
@@ -373,7 +382,7 @@ class Checks:
     # --- damping ------------------------------------------------------------------------------------------------------
 
     def _ask_about_damping(self) -> None:
-        """Ask the detector whether the failures of the services that are down count for flap damping."""
+        """Ask the detector which of the currently failing services are exempt from flap damping."""
         now = self._loop.clock()
         falls = {name: service.health.fell_at for name, service in self._services.items()}
         ages = {name: now - fell_at for name, fell_at in falls.items() if fell_at is not None}
@@ -457,12 +466,12 @@ def _describe_timeout(check: _Check) -> str:
 
 
 def _subject(check: _Check) -> str:
-    """Return the subject for log lines: the service, or for a registered check only the check itself."""
+    """Return how log messages refer to a check: `Check ID` or `Service 'ID'`."""
     if check.key.startswith(REGISTERED_PREFIX):
         return f"Check {check.key.removeprefix(REGISTERED_PREFIX)}"
     return f"Service '{check.status.id}'"
 
 
 def _prefix(check: _Check) -> str:
-    """Return the check's name as a prefix for its error, or "" if it is its service's only check."""
+    """Return an error prefix that identifies the check, such as "tcp: ". A service with one check needs no prefix."""
     return f"{check.status.check}: " if len(check.service.checks) > 1 else ""

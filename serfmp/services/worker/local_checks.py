@@ -13,7 +13,7 @@ from serfmp.services.worker.checks import Checks
 
 
 class LocalChecks(WorkerPart):
-    """Keeps `checks` in step with the local services."""
+    """Starts and stops health checks as the local services change."""
 
     def __init__(self, worker: WorkerAccess) -> None:
         self._child = worker.child

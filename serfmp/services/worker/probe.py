@@ -1,8 +1,8 @@
-"""Runs TCP and HTTP checks as sockets in the worker's event loop.
+"""Runs TCP and HTTP health checks on non-blocking sockets in the worker's event loop.
 
-A TCP check succeeds when one address of its host accepts the connection. An HTTP check sends `GET`, and the status
-decides; it follows no redirect. The result waits at most `BODY_TIME` for the body. The connection stays open for the
-rest of the response, because servers log an error if a client leaves before that.
+A TCP check passes if any address of its host accepts the connection. An HTTP check sends `GET`, follows no redirects,
+and passes or fails based on the status code. It waits at most `BODY_TIME` for the body before reporting its result. The
+connection then stays open for the rest of the response, because servers log an error if a client disconnects early.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class ProbeExecutor:
         self._loop = loop
         self._targets = Targets(loop)
         self._last_runs: dict[str, ProbeRun] = {}
-        """The last run of each check. The next run closes its connection, which may still read a body."""
+        """Each check's latest run, kept so that the next run can close any connection left open."""
 
     def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> ProbeRun:
         """Start a probe. It connects to the check's own host and port, which default to the service's."""
@@ -72,7 +72,7 @@ class ProbeExecutor:
         return run
 
     def retain(self, specs: Collection[HandlerSpec]) -> None:
-        """Forget the runs of checks that are not in `specs`. Their connections close at their timeout."""
+        """Stop tracking the checks that are not in `specs`. Any connection still open closes when its run times out."""
         names = {spec.name for spec in specs}
         self._last_runs = {name: run for name, run in self._last_runs.items() if name in names}
 
@@ -108,7 +108,7 @@ class ProbeRun:
         self._response = Response()
 
     def connect(self, target: Target | None, error: str) -> None:
-        """Try the addresses in turn, or fail with the error of their lookup."""
+        """Try to connect to each address of `target` in turn. If `target` is None, fail the check with `error`."""
         if target is None:
             self._end(error)
         elif self._on_end is not None:
@@ -282,7 +282,7 @@ class ProbeRun:
 
 
 def _request(probe: SocketProbe, host: str, port: int) -> bytes:
-    """Return the request of an HTTP check. Its own headers replace the defaults."""
+    """Build an HTTP check's request. Configured headers override the defaults."""
     name = probe.tls.server_name if probe.tls else ""
     # Without a default port, as browsers send it: virtual hosts are often matched by the whole text.
     authority = join_host_port(name or host, port).removesuffix(":443" if probe.tls else ":80")

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Target(NamedTuple):
-    """What a check needs to connect."""
+    """A health check's resolved addresses and TLS context."""
 
     addresses: list[str]
     context: ssl.SSLContext | None = None
@@ -31,7 +31,7 @@ class Targets:
         self._loop = loop
         self._idle: list[BackgroundThread] = []
         self._waiting: dict[tuple[str, Tls | None], dict[str, Callable[[Target | None, str], None]]] = {}
-        """The callbacks of each pending lookup, by check. A check's next run replaces its timed-out run's callback."""
+        """The callbacks waiting for each lookup. Each check has at most one, so retries cannot pile up."""
 
     def find(self, check: str, host: str, tls: Tls | None, done: Callable[[Target | None, str], None]) -> None:
         """Resolve `host`, load the TLS context if needed, and call `done(target, error)`, possibly before returning."""

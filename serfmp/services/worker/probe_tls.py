@@ -16,7 +16,10 @@ CONTEXTS_LIMIT: Final[Annotated[int, Bound("the oldest is loaded again when need
 
 
 def load_context(tls: Tls) -> ssl.SSLContext:
-    """Return the context for a check, with the current content of its `tls_ca`. Raise `UserError`. May block."""
+    """Return a check's SSL context, reloading `tls_ca` if it changed.
+
+    May block. Raise `UserError` if the file cannot be loaded.
+    """
     try:
         changed_at = Path(tls.authorities).stat().st_ctime_ns if tls.authorities else 0
     except OSError as error:

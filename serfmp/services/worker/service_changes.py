@@ -1,12 +1,11 @@
 """Runs `service-change` handlers when a service's instances differ from the list that they last received.
 
-Services are state, not history. The worker follows the detector's tables, and compares at most once per `INTERVAL`. A
-handler has at most one unfinished run per service; changes meanwhile cause one more run. So no queue grows, and the
-`before` of each run is the `after` of the previous run.
+Handlers see only the latest state: the worker looks for changes at most once per `INTERVAL`. A handler has at most one
+unfinished run per service; changes meanwhile cause one more run. So no queue grows, and the `before` of each run is the
+`after` of the previous run.
 
-A run's `after`, the *handled list*, is saved in the ledger when the run ends. A new worker compares with
-it, and so makes up for changes that it has missed, and for a run that was cut short. A new detector sends its tables
-again; nothing is compared until they are complete.
+Each finished run's `after`, the *handled list*, is saved. A restarted worker uses it to catch up on missed changes and
+interrupted runs. A new detector sends its tables again; nothing is compared until they are complete.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class _Watcher(msgspec.Struct):
     lists: dict[str, ServiceInstances] = {}
     """The instance list that the handler last received, by service."""
     unfinished: set[str] = set()
-    """The services for which a run is queued or has begun."""
+    """The services for which the handler is queued or running."""
     last_event: ServiceChanged | None = None
 
     @property
@@ -64,7 +63,7 @@ class _Watcher(msgspec.Struct):
 
 
 class ServiceChanges(WorkerPart):
-    """Follows the services while the worker has a handler for their changes."""
+    """Watches service instances, and runs handlers when they change."""
 
     def __init__(self, worker: WorkerAccess) -> None:
         ledger = self._ledger = worker.ledger
@@ -75,13 +74,13 @@ class ServiceChanges(WorkerPart):
         self._lost = TableCopy(LOST_TABLE, LostMember, self._on_lost)
         self._is_complete = False
         self._unconfirmed: set[str] = set()
-        """During a member table snapshot: the known members with instances that the snapshot has not yet included."""
+        """While the member table is being resent: the known service hosts that have not reappeared yet."""
         self._watchers: dict[str, _Watcher] = {}
-        """The watchers, by the identity of their handler."""
+        """The state of each `service-change` handler, keyed by `HandlerSpec.identity`."""
         self._renderers: list[HandlerSpec] = []
-        """The handlers that render a file after any change. Their previous instance lists are not tracked."""
+        """The template handlers that run whenever any service changes."""
         self._due: set[str] = set()
-        """The services to compare with the instance lists that handlers last received."""
+        """The services to examine in the next scan for changes."""
         self._touched: set[str] = set()
         """The services whose instances have changed since the last comparison, even if they have changed back."""
         self._is_planned = False
@@ -96,7 +95,7 @@ class ServiceChanges(WorkerPart):
         self.change_handlers()
 
     def change_handlers(self) -> None:
-        """Reload the worker's service handlers. A handler whose identity is unchanged keeps its last instance lists."""
+        """Reload the `service-change` handlers. Those with the same `identity` remember the instances they last saw."""
         kind = EventKind.SERVICE_CHANGE
         specs = [spec for spec in self._ledger.handlers if any(pattern.kind is kind for pattern in spec.patterns)]
         self._renderers = [spec for spec in self._ledger.handlers if spec.renders_any_change]
@@ -124,7 +123,7 @@ class ServiceChanges(WorkerPart):
         return watcher.last_event if watcher and isinstance(question.event, ServiceChanged) else None
 
     def complete_event(self, event: HandlerEvent, /) -> HandlerEvent:
-        """Fill in a `ServiceChanged` event with the service's current instances, and no previous list."""
+        """Add the service's current instances to a manually triggered `ServiceChanged` event."""
         if not isinstance(event, ServiceChanged) or not self._watchers:
             return event
         service = event.name
@@ -240,9 +239,9 @@ class ServiceChanges(WorkerPart):
             self._write_note(key, b"")
 
     def _write_note(self, key: str, note: bytes) -> None:
-        """Save a handler's last instance list.
+        """Save the instance list that a handler last saw.
 
-        If it does not fit, drop the old list, which would be a wrong `before`.
+        If storage is full, delete the previous list, which is now outdated.
         """
         self._room += note_size(key, self._ledger.notes.get(key, b""))
         if note_size(key, note) > self._room:
