@@ -1,7 +1,7 @@
 """The simulator's command line: random faults, single incidents, measurements, or a comparison with Serf.
 
-Exit code 1 if an invariant did not hold, a measurement missed its limit, or an operation went clearly worse than with
-Serf's rules. The output contains the command that repeats a failed history or calm run.
+Exits with 1 if an invariant is violated, a measurement exceeds its limit, or our protocol performs clearly worse than
+Serf's. The output contains the command that reproduces a failed simulation.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def write_line(text: str) -> None:
 
 
 def run_history(seed: int, nodes: int | None, on_line: Callable[[str], None] | None = None) -> tuple[bool, str]:
-    """Run a random history. Return whether all invariants held, and the outcome or the error."""
+    """Simulate a cluster under random faults. Return (whether all invariants held, result text)."""
     try:
         return True, str(History(seed, nodes, on_line).run())
     except BrokenError as fault:
@@ -79,7 +79,7 @@ def run_history(seed: int, nodes: int | None, on_line: Callable[[str], None] | N
 
 
 def run_calm(seed: int) -> tuple[bool, str]:
-    """Run a calm cluster. Return whether all invariants held, and the duration or the error."""
+    """Simulate a healthy cluster with one incident at a time. Return (whether all invariants held, result text)."""
     try:
         return True, f"seed {seed}: {CalmRun(seed).run():.0f} s"
     except BrokenError as fault:
@@ -87,7 +87,7 @@ def run_calm(seed: int) -> tuple[bool, str]:
 
 
 def run_values(seed: int) -> tuple[bool, str]:
-    """Run a key-value store history. Return whether all invariants held, and the time to agree or the error."""
+    """Simulate the key-value store under random faults. Return (whether all invariants held, result text)."""
     try:
         return True, f"seed {seed}: agreement after {ValueHistory(seed).play():.1f} s"
     except BrokenError as fault:
@@ -100,7 +100,7 @@ def measure(task: tuple[int, int]) -> Values:
 
 
 def measure_all(pool: ProcessPoolExecutor, scale: int) -> Iterator[tuple[bool, str]]:
-    """Run all measurements. Yield for each row whether it is within its limits, and its text."""
+    """Run all `MEASUREMENTS`, and yield (whether it met its limits, report text) for each."""
     tasks = [(number, seed) for number, row in enumerate(MEASUREMENTS) for seed in range(row.runs * scale)]
     results = pool.map(measure, tasks)
     for row in MEASUREMENTS:
@@ -108,7 +108,7 @@ def measure_all(pool: ProcessPoolExecutor, scale: int) -> Iterator[tuple[bool, s
 
 
 def compare_all(pool: ProcessPoolExecutor, options: argparse.Namespace) -> Iterator[tuple[bool, str]]:
-    """Run operations with and without departures from Serf. Yield whether each row passes, and its text."""
+    """Compare our protocol with Serf's in scenarios such as restarts. Yield (passed, report text) for each."""
     cases = [
         Case(name, profile, size, range(options.first, options.first + count_runs(size) * options.scale))
         for name in select(options.operations)

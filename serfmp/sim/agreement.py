@@ -1,7 +1,7 @@
 """What must be true at the end of a run, when the network has healed and the faults have ended.
 
-All running hosts see each other as alive, and agree on the status of stopped hosts. Each has every user event from a
-sender that is still running, unless its own agent or the sender's was replaced since.
+All running hosts see each other as alive, and agree on the status of stopped hosts. Each has every user event from the
+running senders, except events sent before either agent was replaced.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from serfmp.sim.host import SimulatedHost
 from serfmp.sim.invariants import BrokenError
 
 LEFTOVER_LIMIT: Final = 64
-"""Maximum number of outstanding acks, and of queued messages, in a calm cluster."""
+"""Maximum pending acks, and maximum queued messages, per host after a simulation."""
 
 SHOWN: Final = 8
-"""Maximum number of differences in an error."""
+"""Maximum number of disagreements between hosts to list in an error message."""
 
 
 def agreement_limit(nodes: int, profile: Profile) -> float:
@@ -31,17 +31,17 @@ def agreement_limit(nodes: int, profile: Profile) -> float:
 
 
 class Agreement:
-    """Compares what the hosts of a cluster know."""
+    """Checks that all hosts have converged on the same view of the cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._senders: dict[int, SimulatedHost] = {}
-        """Senders of the user events by number."""
+        """Maps each user event's sequence number to the host that sent it."""
         self._replaced_at: dict[str, int] = {}
         """Number of user events that had been sent when the agent of a host was last replaced."""
 
     def next_event(self, host: SimulatedHost) -> int:
-        """Return the number of the next user event, which `host` sends: its payload must be this number."""
+        """Allocate a number for a user event that `host` is about to send. The caller must use it as the payload."""
         number = len(self._senders)
         self._senders[number] = host
         return number
@@ -51,7 +51,7 @@ class Agreement:
         self._replaced_at[name] = len(self._senders)
 
     def holds(self) -> bool:
-        """Return whether all hosts agree."""
+        """Return whether all running hosts show the correct member statuses and have all expected user events."""
         return not self._find_wrong_statuses() and not any(self._missing(host) for host in self._cluster.running)
 
     def differences(self) -> str:

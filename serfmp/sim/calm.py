@@ -1,8 +1,8 @@
-"""Calm runs: a healthy cluster, with single incidents whose outcome and time are known.
+"""Simulates *calm runs*: a healthy cluster faces one incident at a time, each with a known outcome and deadline.
 
-Random histories show that a cluster recovers. These runs show that it is right in the meantime: no running node is
+Random fault tests check only eventual recovery. These runs check correctness throughout: no running node is
 suspected for long or declared failed, a crash is declared in time, and a leave is shown as a leave, at 0 to 20 % packet
-loss. Each seed goes through all incidents.
+loss. Every run covers all incidents.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from serfmp.wire.messages import Suspect
 NODES: Final = (4, 16)
 """Smallest and largest cluster at the start."""
 FORMING_LIMIT: Final = 30.0
-"""Seconds in which all nodes must know each other."""
+"""Seconds after startup within which all nodes must discover each other."""
 QUIET: Final = 30.0
-"""Seconds without an incident in which no node may be suspected for long."""
+"""Length, in seconds, of the fault-free period used to check for false suspicions."""
 CRASH_LIMIT: Final = 7.0
 """Seconds within which all members must detect a crashed agent whose host is still up."""
 PROBE_LIMIT: Final = 12.0
@@ -39,7 +39,7 @@ SPREAD_LIMIT: Final = 4.0
 EXCHANGE_LIMIT: Final = 60.0
 """Seconds within which a node that missed a gossiped change must learn it by push/pull."""
 GOSSIP_RESTART: Final = 2.0
-"""Seconds without a gossip process: longer than a message is retransmitted."""
+"""Seconds that the gossip process stays down: long enough to miss every retransmission of a message."""
 VOTE_LIMIT: Final = 60.0
 """Seconds within which a node with a duplicate name must lose the name conflict vote."""
 ISOLATION_NODES: Final = 4
@@ -47,7 +47,7 @@ ISOLATION_NODES: Final = 4
 MUTED: Final = 45.0
 """Seconds for which a node's outgoing traffic is blocked: longer than its suspicion timeouts."""
 BACK_LIMIT: Final = 8.0
-"""Seconds after the network heals within which all members must show a muted node as alive again."""
+"""Seconds allowed for all members to see a node as alive again once its outgoing traffic is unblocked."""
 
 
 class CalmRun:
@@ -61,7 +61,7 @@ class CalmRun:
         self._nodes = self._rng.randint(*NODES)
 
     def run(self) -> float:
-        """Run all incidents. Return the final virtual time. Raise `BrokenError` with the command to repeat it."""
+        """Run all incidents and return the final virtual time. Raise `BrokenError` if an invariant is violated."""
         try:
             self._run()
         except BrokenError as fault:
@@ -148,9 +148,9 @@ class CalmRun:
         self._expect_same_record(host)
 
     def _expect_same_record(self, host: SimulatedHost) -> None:
-        """Expect that all nodes know the tags and the address that `host` has now.
+        """Check that all nodes eventually learn the current tags and address of `host`.
 
-        Even without packet loss, gossip misses one node in a hundred cases, because it chooses its targets at random.
+        One node may have to wait for push/pull, because about 1% of broadcasts miss a node even without packet loss.
         """
         meta = host.running_core.swim.local.meta
 
@@ -198,13 +198,13 @@ class CalmRun:
         self._expect_no_suspects()
 
     def _count_failed_probes(self) -> int:
-        """Return the number of failed probes of running nodes."""
+        """Count the probes that failed even though the probed node is running."""
         running = self._cluster.running
         lines = [f"Suspect {host.name} has failed, no acks received" for host in running]
         return sum(log.endswith(line) for host in running for log in host.logs for line in lines)
 
     def _mute(self, host: SimulatedHost) -> None:
-        """Block a node's outgoing traffic. It must not declare others failed, and must recover soon afterward."""
+        """Block a node's outgoing traffic for a while. The node must recover without marking any peer as failed."""
         before = len(host.member_events(EventKind.MEMBER_FAILED))
         self._cluster.network.cut([host.name], self._cluster.hosts.keys() - {host.name})
         self._cluster.run(MUTED)
@@ -230,7 +230,7 @@ class CalmRun:
         self._expect_failed(host)
 
     def _inherit_address(self, host: SimulatedHost, other: SimulatedHost) -> None:
-        """Give the address of a crashed node to another one, which must not answer pings in its place."""
+        """Crash `host` and give its address to `other`. Check that `host` is still detected as failed."""
         self._cluster.crash(host)
         self._cluster.move(other, host.config.address)
         self._expect_failed(host)

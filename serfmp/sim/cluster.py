@@ -1,7 +1,7 @@
 """A simulated cluster: hosts, the network between them, the clock, and invariants that are checked all the time.
 
-Runs are deterministic: the network and each host have their own seeded random generator. A digest of all effects and
-their times proves it.
+Runs are deterministic: the network and each host have their own seeded random generator. To verify that, compare
+`trace_hash`, which covers every action of every host, such as sending a packet.
 
 Packets and TCP requests go to whichever detector is running when they arrive; a reply goes only to the detector that
 asked. A host whose agent is down refuses connections and reports closed ports; a lost host does not respond.
@@ -126,11 +126,11 @@ class Cluster:
 
     @property
     def running(self) -> list[SimulatedHost]:
-        """Hosts whose agent runs."""
+        """The hosts with a running agent."""
         return [host for host in self.hosts.values() if host.core is not None]
 
     def all_show(self, name: str, status: MemberStatus) -> bool:
-        """Return whether all running agents show this status of a member."""
+        """Return whether every running agent reports `status` for the member `name`."""
         return all(host.statuses().get(name) is status for host in self.running)
 
     def has_suspects(self) -> bool:
@@ -176,9 +176,9 @@ class Cluster:
         return nth_address(self._addresses - 1)
 
     def move(self, host: SimulatedHost, address: bytes = b"") -> None:
-        """Give a host another address, by default a new one. Its agent, if it runs, announces that.
+        """Move a host to `address`, or to a fresh address by default.
 
-        The agent of a suspended host notices it when the host continues.
+        A running agent announces the change. A suspended agent does so when it resumes.
         """
         del self._by_endpoint[host.endpoint]
         host.configure(structs.replace(host.config, address=address or self._next_address()))
@@ -193,13 +193,16 @@ class Cluster:
         host.silent = silent
 
     def kill(self, host: SimulatedHost) -> None:
-        """Check the saved state, then kill and restart the detector between two loop iterations."""
+        """Simulate a crash of the host's detector between two loop iterations, and restart it from its saved state.
+
+        If invariants are being checked, first verify that the saved state matches the running detector.
+        """
         if self._invariants is not None:
             self._invariants.check_saved_state(host)
         host.restart_detector()
 
     def replace_agent(self, host: SimulatedHost) -> None:
-        """Start a new agent, without saved state, and with new consumers."""
+        """Start a fresh agent on `host`, discarding the saved state and the record of delivered events."""
         if self._invariants is not None:
             self._invariants.agent_replaced(host)
         host.start_afresh()
@@ -251,7 +254,7 @@ class Cluster:
         host.handle_input(lambda core: core.receive(message, ("127.255.255.254", PORT), host.now, timed=False))
 
     def report_closed_port(self, host: SimulatedHost, target: SimulatedHost) -> None:
-        """Deliver a "port unreachable" error about `target` to the core of `host`, whether or not it is true."""
+        """Send `host` a "port unreachable" error about `target`, even if that port is open."""
         host.receive(lambda core: core.port_unreachable(target.endpoint, host.now))
 
     # --- clock --------------------------------------------------------------------------------------------------------
@@ -291,7 +294,7 @@ class Cluster:
             self.on_event(host, consumer, event)
 
     def batch_ended(self, host: SimulatedHost, effects: list[Effect]) -> None:
-        """Add the actions that a detector has just performed to the trace hash, and check the invariants."""
+        """Hash a detector's latest actions to verify determinism, and check the invariants."""
         digest = self._digest
         digest.update(pack("<d", self.now) + host.name.encode())
         for effect in effects:
@@ -420,7 +423,7 @@ class Cluster:
 
 
 def nth_address(number: int) -> bytes:
-    """Return the address that a cluster assigns after `number` others."""
+    """Return the IP address of the simulated host with index `number`: 127.0.0.1 for 0."""
     return from_text(f"127.0.{number // 250}.{number % 250 + 1}")
 
 

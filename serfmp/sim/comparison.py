@@ -1,8 +1,8 @@
 """Compares how everyday cluster operations perform with and without our deviations from Serf's protocol.
 
-A row is an operation with one profile and size. Both sides run it with the same seeds. The row has the mean of their
-false failures and packets, and the median of their seconds. It is *clearly worse* if one of our figures exceeds
-`FACTORS` times the other side's, plus `MARGINS`.
+Each combination of operation, timing profile and cluster size runs under both protocols with the same random seeds.
+The report shows mean false failures, mean packets and median convergence time. Our result is *clearly worse* if it
+exceeds Serf's result times `FACTORS`, plus `MARGINS`.
 """
 
 from __future__ import annotations
@@ -18,29 +18,30 @@ from serfmp.sim.operations import OPERATIONS
 from serfmp.sim.trial import Figures, Trial
 
 SIZES: Final = (4, 10, 30, 100)
-"""Default numbers of members."""
+"""Default cluster sizes to simulate."""
 
 SERF_RULES: Final[Overrides] = {
     "departures": Departures(*(False for _ in Departures.__struct_fields__)),
     "tick_packets": 1,
     "heal_interval": 1e9,
 }
-"""The fields of `CoreConfig` with which the core follows the rules of Serf.
+"""`CoreConfig` overrides that make the failure detector behave like Serf's.
 
-These differences remain, so the comparison cannot reveal bugs in them: no probe is skipped at the end of a pass, probes
-have jitter, each step of a leave has a timeout, and a node's dead message about itself counts as a leave.
+Four of our changes cannot be turned off, and so are not compared. Unlike Serf, we skip no probe on reaching the end of
+the member list, add jitter to probes, time out each step of a leave, and treat a node's dead message about itself as a
+leave.
 """
 
 FACTORS: Final = Figures(false_failures=1.25, seconds=1.25, packets=3.0)
-"""Tolerated ratios to the baseline.
+"""The highest acceptable ratio of our results to Serf's.
 
-Most departures from Serf cost packets, which may triple while many members fail.
+Our protocol deliberately sends more packets, up to three times as many during mass failures.
 """
 MARGINS: Final = Figures(false_failures=0.25, seconds=2.0, packets=1.0)
-"""Absolute differences tolerated as noise. The margin for `seconds` is in probe periods."""
+"""Absolute differences from Serf's results that count as noise. `seconds` is in probe periods."""
 
 RUNS: Final = 5
-"""Number of random seeds for a small cluster, and for rechecking a bad result obtained with fewer."""
+"""Number of runs per scenario. Large clusters get fewer, unless a bad result needs confirming."""
 
 _COLUMNS: Final = "{:58} {:7} {:>7}  {:>14}  {:>15}  {:>13}  {}"
 HEADING: Final = "\n".join(
@@ -53,7 +54,7 @@ HEADING: Final = "\n".join(
 
 
 class Case(NamedTuple):
-    """The inputs for one row of the comparison."""
+    """One scenario in which to compare our protocol with Serf's."""
 
     operation: str
     profile: Profile
@@ -70,7 +71,7 @@ class Row(NamedTuple):
 
     @property
     def worse(self) -> list[str]:
-        """The names of the measurements that our deviations from Serf make clearly worse."""
+        """The names of the measurements, such as `packets`, in which our protocol is clearly worse than Serf's."""
         margins = MARGINS._replace(seconds=MARGINS.seconds * self.case.profile.probe_interval)
         columns = zip(Figures._fields, self.shipped, self.without, FACTORS, margins, strict=True)
         worse = [name for name, ours, theirs, factor, margin in columns if ours > factor * theirs + margin]
@@ -98,7 +99,7 @@ def _show(value: float) -> str:
 
 
 def count_runs(size: int) -> int:
-    """Return how many runs a cluster of this size gets. Large clusters take long, and vary less."""
+    """Return how many runs to simulate. Large clusters get fewer, being slower and more consistent."""
     return RUNS if size <= SIZES[1] else 3 if size <= SIZES[2] else 1
 
 
@@ -110,7 +111,10 @@ def measure(case: Case, **config: Unpack[Overrides]) -> Figures:
 
 
 def compare(case: Case, without: str | None = None) -> Row:
-    """Run a case with and without the deviation from Serf that `without` names; None means all deviations."""
+    """Run `case` with our protocol and with a baseline, by default Serf's protocol.
+
+    If `without` names a `Departures` field, the baseline is our protocol with only that feature disabled.
+    """
     config = SERF_RULES if without is None else Overrides(departures=Departures(**{without: False}))
     row = Row(case, measure(case), measure(case, **config))
     if row.worse and len(case.seeds) < RUNS:

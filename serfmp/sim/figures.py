@@ -1,6 +1,8 @@
-"""Measurements of simulated clusters, checked against docs/internals/protocol/swim.md, Liveness.
+"""Measures simulated clusters, and checks the results against limits.
 
-Each figure is measured with the seeds from 0 on, so it repeats exactly. Times are seconds of virtual time.
+Some of the limits come from docs/internals/protocol/swim.md, Liveness.
+
+Random seeds are fixed (0, 1, ...), so results are reproducible. Times are seconds of virtual time.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from serfmp.wire.messages import Dead
 FORMING: Final = 8.0
 """Seconds after which the gossip queues of a new cluster are empty."""
 LONGEST: Final = 400.0
-"""Seconds after which a measurement is given up."""
+"""Timeout of a measurement, in seconds."""
 SILENCE: Final = 45.0
 """Seconds for which a node's outgoing traffic is blocked: longer than its suspicion timeouts."""
 LOSSY_TIME: Final = 120.0
@@ -34,7 +36,7 @@ Values = dict[str, float]
 
 
 class FormedCluster(Cluster):
-    """An already formed cluster, which records the log lines written after it formed."""
+    """A cluster whose members have all joined. Later log output is recorded in `lines`."""
 
     def __init__(self, seed: int, count: int, profile: Profile = LAN, loss: float = 0.0) -> None:
         super().__init__(seed, profile, Conditions(loss=loss))
@@ -65,9 +67,9 @@ class FormedCluster(Cluster):
 
 
 def crash(seed: int, count: int, profile: Profile = LAN, silent: bool = True) -> Values:
-    """Measure when the first member declares a crash, and when all agree.
+    """Crash a node, and measure how long the first peer, and then all peers, take to declare it failed.
 
-    `silent`: the host is lost. Otherwise only the agent has crashed, and its host refuses connections.
+    If `silent` is true, its host drops connections instead of refusing them.
     """
     cluster = FormedCluster(seed, count, profile)
     victim, begun = cluster.rng.choice(cluster.running), cluster.now
@@ -78,7 +80,7 @@ def crash(seed: int, count: int, profile: Profile = LAN, silent: bool = True) ->
 
 
 def spread(seed: int, count: int, loss: float = 0.0) -> Values:
-    """Inject a dead message at one host. Measure when half and nearly all nodes have it, and whether any miss it."""
+    """Tell one host that a member has failed, and measure how quickly and completely gossip spreads the news."""
     cluster = FormedCluster(seed, count, loss=loss)
     victim, first = cluster.rng.sample(cluster.running, 2)
     incarnation, begun = victim.running_core.swim.local.incarnation, cluster.now
@@ -105,9 +107,9 @@ def leave(seed: int, count: int, loss: float = 0.0) -> Values:
 
 
 def split(seed: int, count: int, seconds: float) -> Values:
-    """Partition a cluster for `seconds`. Measure the declared failures, and the time until it is whole again.
+    """Partition a cluster for `seconds`. Measure the declared failures and the recovery time.
 
-    If members were declared failed, one host joins another one after healing, as an operator would do.
+    If members were declared failed, an explicit join reunites the two halves.
     """
     cluster = FormedCluster(seed, count)
     names = list(cluster.hosts)
@@ -131,7 +133,7 @@ def stop(seed: int, count: int, seconds: float) -> Values:
 
 
 def silence(seed: int, count: int) -> Values:
-    """Block one node's outgoing traffic for a while. Measure the failures shown afterwards, which are all false."""
+    """Block one node's outgoing traffic for a while, then count the members wrongly declared failed afterward."""
     cluster = FormedCluster(seed, count)
     victim = cluster.rng.choice(cluster.running)
     cluster.network.cut([victim.name], cluster.hosts.keys() - {victim.name})
@@ -144,7 +146,7 @@ def silence(seed: int, count: int) -> Values:
 
 
 def lose_packets(seed: int, count: int, loss: float) -> Values:
-    """Measure false failures while all links lose packets, also those of TCP."""
+    """Count false failures while every link loses both UDP and TCP packets."""
     cluster = FormedCluster(seed, count)
     cluster.network.conditions = Conditions(loss=loss)
     cluster.run(LOSSY_TIME)
@@ -155,7 +157,7 @@ def lose_packets(seed: int, count: int, loss: float) -> Values:
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """Return the value below which this share of the values lies, by the nearest rank."""
+    """Return a nearest-rank percentile, such as p99 for `share=0.99`."""
     return sorted(values)[min(len(values) - 1, int(share * len(values)))]
 
 
@@ -177,7 +179,7 @@ class Measurement(NamedTuple):
     run: Callable[[int], Values]
     """Runs the experiment once, given a random seed."""
     limits: dict[str, float]
-    """Maximum values, keyed by a statistic and the name of the value that it summarizes, such as `median agreement`."""
+    """Upper limits, keyed by statistic and result name. `{"median lag": 2}` limits the median of `lag` to 2."""
 
     def judge(self, results: Sequence[Values]) -> tuple[bool, str]:
         """Return whether the results meet all limits, and a summary line."""
@@ -191,7 +193,10 @@ class Measurement(NamedTuple):
 
 
 def detection(middle: float, rare: float, timeout: float = LAN.probe_timeout) -> dict[str, float]:
-    """Return limits for detecting a lost host: median `middle` and p99 `rare`, plus 1 s of gossip and `timeout`."""
+    """Return limits on failure detection time, given its expected median (`middle`) and p99 (`rare`).
+
+    The limits add one second and the probe `timeout` as slack.
+    """
     allowance = 1.0 + timeout
     return {"median declaration": middle + allowance, "p99 declaration": rare + allowance, "longest lag": 1.5}
 

@@ -1,7 +1,7 @@
-"""The first join of a lone agent: the new host gets the agent's old user events only with `-replay`.
+"""Checks that the first host to join a lone agent gets that agent's old user events only with `-replay`.
 
-A lone agent has no peer to gossip to, so its events are still queued when the host joins. In a history, all hosts join
-before the first event, so this rule needs a cluster of its own.
+A lone agent has no peer to gossip to, so its events are still queued when the host joins. The other simulations miss
+this case, because all their hosts join before the first event is sent.
 """
 
 from __future__ import annotations
@@ -18,10 +18,13 @@ from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Conditions
 
 AGES: Final = (2.0, 8.0, 30.0)
-"""Possible seconds between the event and the join. A restarted process gossips the event again at 2 and 8 s."""
+"""Delays to try, in seconds, between sending a user event and adding a host.
+
+At 2 and 8 seconds, the event is still recent enough for a restarted process to resend it.
+"""
 QUERY_TIMEOUT: Final = 0.5
 WATCHED: Final = 3.0
-"""Seconds for which the new host is watched after its join. The queues are empty by then."""
+"""Seconds to watch the new host after it joins: long enough for the gossip queues to empty."""
 
 
 def check_first_join(seed: int, profile: Profile, conditions: Conditions) -> None:

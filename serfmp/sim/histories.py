@@ -1,10 +1,11 @@
 """Random *histories*: simulation runs in which a seed determines the cluster, its faults and its recovery.
 
-Everything is drawn from the seed in a fixed order. The number of nodes may be given instead; then the seed decides the
-rest. Faults follow each other at random intervals.
+All random choices are made in a fixed order, so runs are reproducible. The caller may override the number of nodes.
+Faults follow each other at random intervals.
 
-At the end the network heals, some of the lost hosts return, and all hosts join the same member. They must then converge
-within `agreement_limit`, and have all user events. An error includes the command that reproduces the run.
+At the end, the network heals, some crashed hosts restart, and every host rejoins the cluster through one chosen member.
+The hosts must then converge within `agreement_limit`, and have all user events. An error includes the command that
+reproduces the run.
 """
 
 from __future__ import annotations
@@ -29,19 +30,19 @@ from serfmp.wire.messages import Dead, Suspect, User
 from serfmp.wire.serf_messages import JoinIntent, LeaveIntent, encode_serf
 
 LAST_QUERY: Final = "last"
-"""Name of the queries at the end of a run."""
+"""Name of the query that checks, at the end of a simulation, that every host responds."""
 LAST_TRIES: Final = 3
-"""Maximum attempts of the final query: gossip reaches all nodes only with high probability."""
+"""Maximum attempts to query all hosts after a simulation. Gossip occasionally misses a node."""
 NODES: Final = (3, 30)
 """Smallest and largest cluster."""
 FAULTS: Final = (8, 24)
-"""Minimum and maximum number of faults in a history."""
+"""Minimum and maximum number of faults injected in one simulation run."""
 LULL: Final = 25.0
 """Maximum time between two faults, in probe intervals: enough for a suspicion to expire."""
 SETTLING: Final = 5.0
-"""Seconds in which a cluster forms before the first fault."""
+"""Seconds allowed for the cluster to form before faults begin."""
 CALM: Final = 10.0
-"""Probe intervals for which the cluster must stay converged at the end of a run."""
+"""Number of probe intervals that the cluster must stay converged after a run."""
 COALESCING: Final = ((0.0, 0.0), (3.0, 1.0), (0.5, 0.1))
 """Event coalescing settings to try, as (coalesce, quiescent) seconds: off, Serf's, and short."""
 QUERY_TIMES: Final = (0.5, 2.0, 10.0)
@@ -121,7 +122,7 @@ class History:
     # --- the run ------------------------------------------------------------------------------------------------------
 
     def run(self) -> Outcome:
-        """Run the history. On a violation or any exception, raise `BrokenError` with the command to reproduce it."""
+        """Run the simulation. On any failure, raise `BrokenError` with a command that reproduces the failure."""
         try:
             return self._run()
         except Exception as fault:
@@ -369,7 +370,7 @@ class History:
             cluster.scheduler.after(max(delay, 0.0), respond)
 
     def _query_all(self) -> None:
-        """Check that all hosts acknowledge and answer a query in a calm cluster without loss."""
+        """Turn off packet loss, and check that every running host acknowledges and answers a query."""
         cluster = self._cluster
         cluster.network.conditions = Conditions()
         asker = self._rng.choice(cluster.running)

@@ -1,14 +1,13 @@
-"""A simulated host: the core, driven as `serfmp.detector.process` drives it, and the state that survives restarts.
+"""A simulated host that runs the failure detector's state machine (the *core*), as the real process does.
 
-* The changes of a batch are saved, all or none, before its effects. A detector that is killed in between has carried
-  out no effect.
-* A new detector starts without a connection to the gossip process. With the connection it gets the packets and requests
-  on streams that its predecessor had not acknowledged, some of them for the second time.
+* State changes are saved atomically before the resulting I/O, so a kill in between loses only the I/O.
+* A new detector starts without a connection to the gossip process. Once connected, it receives every packet and TCP
+  request that its predecessor had not acknowledged, so some are processed twice.
 * A timer that could mark a member as suspect or failed waits for a *fence*: a marker that the gossip process echoes
   after all packets that had arrived when the timer became due.
 * A paused host handles no input and fires no timer. When it continues, it handles all that arrived, then the core is
   informed of the lost time, then timers fire.
-* Long merges are divided into slices, one for each loop iteration.
+* Large push/pull merges are spread over several loop iterations.
 * Without a connection to the gossip process, sent packets are lost, arriving ones wait in the kernel, and requests wait
   in the detector.
 * A suspended host loses all packets, and its clock stands still.
@@ -56,7 +55,7 @@ FENCE: Final = 0.0003
 START: Final = 0.015
 """Seconds until a new detector is connected to the gossip process."""
 STALL: Final = 0.25
-"""Loop lateness in seconds above which the core is notified of a stall, as in the real detector process."""
+"""Seconds of event loop lag that count as a stall, as in the real detector process."""
 IDLE_WAIT: Final = 1.0
 """Longest sleep of the detector's event loop, in seconds. Any delay beyond it counts as lag."""
 WATCHFUL_WAIT: Final = 0.25
@@ -64,7 +63,7 @@ WATCHFUL_WAIT: Final = 0.25
 DISK_DELAY: Final = 0.02
 """Seconds to write and sync a file."""
 INBOX_LIMIT: Final = 4096
-"""Packets that the buffers of a paused host hold."""
+"""Maximum number of packets buffered for a paused host. Additional packets are dropped."""
 REPEATED: Final = 16
 """Maximum number of packets redelivered to a restarted detector."""
 
@@ -93,7 +92,10 @@ class SimulatedHost:
         self.disturbed = 0.0
         """When this host's last fault ended; infinite while it lasts."""
         self.crash_after_batches: int | None = None
-        """Countdown of output batches until the detector is killed, after saving a batch but before acting on it."""
+        """The number of output batches left before the detector is killed; None to disable.
+
+        The kill comes after the last batch's state is saved, but before its I/O is performed.
+        """
         self.snapshot: SnapshotState | None = None
         """The snapshot with which the next agent starts."""
         self.source = ""
@@ -121,7 +123,7 @@ class SimulatedHost:
         self.stop()
 
     def configure(self, config: CoreConfig) -> None:
-        """Set the configuration, for the next detector."""
+        """Set the configuration to use when the failure detector next starts."""
         self.config = config
         self.endpoint: Endpoint = (to_text(config.address), config.port)
 
@@ -290,7 +292,10 @@ class SimulatedHost:
     # --- input and time -----------------------------------------------------------------------------------------------
 
     def handle_input(self, action: Input, recipient: ObservableCore | None = None) -> None:
-        """Deliver input to the core, now or after a pause. Drop it if `recipient` is set and has been replaced."""
+        """Deliver input to the detector's state machine, or queue the input while the host is paused.
+
+        Input for a specific `recipient` is dropped if that detector has since restarted.
+        """
         core = self.core
         if core is None or (recipient is not None and recipient is not core):
             return

@@ -1,6 +1,6 @@
 """Invariants that are checked during each run, from outside of the core.
 
-Saved changes, packets and events are checked one by one; the state of a core after each batch. `audit`
+Every journal write, packet and event is checked. A detector's state is checked after each batch of inputs. `audit`
 checks a host completely, which takes longer. The first violation ends the run with a `BrokenError`, which names the
 invariant, the host and the time.
 
@@ -62,15 +62,18 @@ CHECKSUM_OVERHEAD: Final = 5
 ROUNDING: Final = 0.002
 """Seconds by which a suspicion may be too short, because timeouts are rounded to milliseconds."""
 DELAY: Final = 1.0
-"""Seconds by which a suspicion may overrun, allowing for queued packets, unreported pauses and a final LAN probe."""
+"""Seconds by which a suspicion may overrun its timeout, to allow for queuing, brief stalls and one last probe."""
 
 ACKS_AT_LEAST: Final = 16
 ACKS_PER_NODE: Final = 4
-"""Maximum pending acks per member. Each requests one indirect probe at a time, but packets may be duplicated."""
+"""Maximum number of acks that a host may be awaiting, per cluster member.
+
+Each member requests only one indirect probe at a time. The extra room is for duplicated requests.
+"""
 
 
 CALM_TIMEOUTS: Final = 4
-"""Declaring a member failed is a violation after this many fault-free probe timeouts plus one second."""
+"""A member must not be declared failed once it has been fault-free for this many probe timeouts, plus one second."""
 
 
 class BrokenError(InternalError):
@@ -82,7 +85,7 @@ class _Observed:
 
     def __init__(self) -> None:
         self.nodes: dict[str, tuple[bytes, int, int, int]] = {}
-        """Address, port, incarnation and rank of the state of each node, from the saved changes."""
+        """The last saved (address, port, incarnation, state) of each node. Nodes that left count as dead."""
         self.ltimes: dict[str, int] = {}
         self.clocks: tuple[int, ...] = (0, 0, 0)
         self.own_event_ltime = 0

@@ -2,13 +2,13 @@
 
 Members run the real detector state machine. Three things make the cluster cheap:
 
-* It starts formed. Each core begins with a journal that lists all members, as the successor of a killed detector does.
-  To form a cluster by joins, each member would have to gossip about each other one.
-* Hosts keep no journal, log or events, and no invariant is checked. So their detectors cannot be killed.
-* Copies of user events are dropped before the core, as the gossip process drops them.
+* Members know each other from the start. Each detector loads a prepared member list, as it would after a restart. To
+  form a cluster by joins, each member would have to gossip about every other member.
+* Hosts save no state, so their detectors cannot be restarted. Logs, event records and invariant checks are omitted too.
+* Duplicate user events never reach the detector, as in a real agent.
 
-Bytes are those that agents without a key send, with the headers of IPv4 and UDP, but without those of TCP. Packets
-count uncompressed, because an agent compresses only the first few of each second.
+Byte counts assume no encryption, and include IPv4 and UDP headers but not TCP headers. UDP packets are counted
+uncompressed, because an agent compresses only the first few packets that it sends each second.
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ from serfmp.wire.tags import encode_tags
 
 TAGS: Final = {"role": "web", "zone": "eu-west-1a"}
 SERVICES: Final = (LocalService("web", 8080, is_checked=False),)
-"""What each member announces, beside its tag for orchestration."""
+"""The services that every simulated member advertises."""
 HEADERS: Final = 28
 """Bytes of the headers of IPv4 and UDP."""
 LONGEST: Final = 400.0
 """Maximum seconds to wait for the cluster to converge."""
 PROCESS_DELAY: Final = 0.005
-"""Simulated seconds that an agent takes to produce its (empty) handler report."""
+"""Seconds that a simulated agent takes to report its handlers' status."""
 ACKED: Final = "acked"
 """The marker recorded for a member when its ack reaches the sender of a query."""
 
@@ -86,7 +86,7 @@ def member_name(number: int) -> str:
 def formed_journal(nodes: Collection[SavedNode], own: str) -> Recovered:
     """Return the saved state with which the member `own` starts in an already formed cluster.
 
-    Its own incarnation is one lower than in `nodes`. So the announcement at its start is no news to the others.
+    Its own incarnation is one lower than in `nodes`, so that its startup announcement matches what peers already know.
     """
     rows = {
         node.name: SerfMember(node.name, node.address, node.port, node.meta, node.versions, status_ltime=number)
@@ -106,7 +106,7 @@ def formed_journal(nodes: Collection[SavedNode], own: str) -> Recovered:
 
 
 def formed_nodes(size: int, record: RecordVersion = NO_RECORD) -> list[SavedNode]:
-    """Return the members of a formed cluster, which all have this service record."""
+    """Return `size` live members, each advertising the services in `record`."""
     config = CoreConfig("", b"", PORT)
     tags = derive_tags(TAGS, SERVICES, orchestration=True, is_drained=False)
     meta = encode_tags(tags | ({RECORD_TAG: record.digest} if record.digest else {}), config.serf_protocol)
@@ -117,7 +117,10 @@ def formed_nodes(size: int, record: RecordVersion = NO_RECORD) -> list[SavedNode
 
 
 class LeanHost(SimulatedHost):
-    """A host without journal or log. With `nodes`, it starts as if it had been their peer for `age` seconds."""
+    """A lightweight host that saves no state or logs.
+
+    If `nodes` is given, the host behaves as if it joined those members `age` seconds ago.
+    """
 
     cluster: LargeCluster
 
@@ -173,10 +176,10 @@ class LeanHost(SimulatedHost):
 
 
 class LargeCluster(Cluster):
-    """A cluster whose members know each other. `counters` also has `packet bytes`, `stream bytes` and `false failures`.
+    """A simulated cluster that starts fully formed, and counts traffic and false failures in `counters`.
 
-    A *fact* identifies a change: a user event's name, a value's key, `ACKED`, or a (member name, change) pair. The
-    change is a member status, `DRAIN_TAG` for a drain, or `RECORD_TAG` for a new service record.
+    It also tracks when members learn of each change, or *fact*. Events are identified by name, writes by key, and query
+    acks by `ACKED`. Member changes are pairs: (name, status), (name, `DRAIN_TAG`) or (name, `RECORD_TAG`).
     """
 
     def __init__(
@@ -188,7 +191,11 @@ class LargeCluster(Cluster):
         by_joins: bool = False,
         registrations: Collection[Registration] = (),
     ) -> None:
-        """With `by_joins`, form the cluster by real joins, for comparison. Otherwise all start with `registrations`."""
+        """Create a cluster of `size` members, each with the given service `registrations`.
+
+        Members start out knowing each other, unless `by_joins` makes them join normally. In that case, they start
+        without the `registrations`.
+        """
         super().__init__(
             seed,
             conditions=conditions,
@@ -226,7 +233,7 @@ class LargeCluster(Cluster):
         return LeanHost(config, self, self._nodes, self.exchange_interval * len(self.hosts) / (len(self._nodes) or 1))
 
     def settle(self) -> None:
-        """Let time pass until all queues of gossip are empty, and for one more second."""
+        """Run the simulation until one second after all gossip queues are empty."""
         end = self.now + LONGEST
         queues = [queue for host in self.running for queue in host.running_core.swim.gossip.queues]
         while self.now < end and any(queue.size for queue in queues):
@@ -241,7 +248,7 @@ class LargeCluster(Cluster):
         self._unaware |= {fact: set(names) for fact in facts}
 
     def wait(self, seconds: float = LONGEST) -> float:
-        """Run until all agents know the changes given to `expect`. Return the duration; infinity after `seconds`."""
+        """Run until all agents know the expected changes. Return the elapsed seconds, or infinity on timeout."""
         begun = self.now
         while self._unaware and self.scheduler.step(begun + seconds):
             pass

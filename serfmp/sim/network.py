@@ -1,8 +1,8 @@
 """The virtual clock, and the network between the hosts: delays, packet loss, duplicates and partitions.
 
-Actions happen in the order of their times; the clock stands still while one runs. All randomness of the network comes
-from one generator, so a seed repeats it. UDP may lose, repeat, delay and reorder packets. TCP delivers a message as
-soon as its retransmissions get through, unless a cut blocks it.
+Scheduled actions run in chronological order, and take no virtual time. All randomness of the network comes from one
+generator, so runs are reproducible. UDP may lose, repeat, delay and reorder packets. TCP delivers a message as soon as
+its retransmissions get through, unless a partition blocks it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ START: Final = 1000.0
 CONNECT_RETRY: Final = 1.0
 """Seconds until TCP repeats the first packet of a connection, as in Linux."""
 DATA_RETRY: Final = 0.2
-"""Seconds until TCP repeats data, as in Linux on a fast network."""
+"""Seconds before TCP first retransmits lost data, as in Linux on a fast network."""
 GIVE_UP: Final = 120.0
 """Seconds of TCP retransmission delay after which a message is delivered regardless of packet loss."""
 
@@ -55,10 +55,13 @@ class Scheduler:
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """The state of all links. Times are in seconds, the others are probabilities."""
+    """Latency and packet loss on all network links.
+
+    Delays are in seconds, and the remaining fields are probabilities.
+    """
 
     shortest: float = 0.0002
-    """Shortest one-way delay."""
+    """Minimum one-way delay, in seconds."""
     longest: float = 0.002
     """Longest one-way delay of a packet that is not late."""
     loss: float = 0.0
@@ -67,11 +70,11 @@ class Conditions:
     straggle: float = 0.0
     """Probability that a packet arrives late, after others that were sent later."""
     latest: float = 0.0
-    """Maximum delay of a late packet."""
+    """Maximum delay of a late packet, in seconds."""
 
 
 class Rule(Enum):
-    """What a firewall does with packets, or with new connections. The value is the error of such a connection."""
+    """A firewall action. Each value is the error message that a connecting client would see."""
 
     ACCEPT = ""
     DROP = "i/o timeout"
@@ -81,7 +84,7 @@ class Rule(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """A one-way fault from `sources` to `targets`. It drops the share `loss` of packets; `streams` blocks TCP."""
+    """A one-way network fault. `loss` is the packet loss rate. If `streams` is true, TCP is blocked."""
 
     sources: frozenset[str]
     targets: frozenset[str]
@@ -90,11 +93,11 @@ class Cut:
     refuses: bool = False
     """Whether a firewall reports a closed port for each packet."""
     connections: Rule = Rule.ACCEPT
-    """What a firewall does with connections that the sources open."""
+    """The firewall action for TCP connections from the hosts in `sources` to those in `targets`."""
 
 
 class Network:
-    """Decides whether and when packets and messages on streams arrive."""
+    """The simulated network, which decides whether and when each UDP packet or TCP message arrives."""
 
     def __init__(self, rng: Random, conditions: Conditions, scheduler: Scheduler) -> None:
         self._rng = rng
@@ -156,7 +159,7 @@ class Network:
         return any(cut.refuses for cut in self._cuts(source, target))
 
     def rule_for_connections(self, source: str, target: str) -> Rule:
-        """Return what happens to a connection from one host to another on its way."""
+        """Return the firewall action that applies when `source` connects to `target`."""
         if not self.streams_pass(source, target):
             return Rule.DROP
         rules = (cut.connections for cut in self._cuts(source, target))
@@ -176,7 +179,7 @@ class Network:
         self.filter(sources, targets, udp=Rule.REJECT, tcp=Rule.RESET)
 
     def filter(self, sources: Collection[str], targets: Collection[str], udp: Rule, tcp: Rule) -> None:
-        """Add a firewall in one direction. Connections in the other direction work."""
+        """Apply firewall rules to traffic from `sources` to `targets`, but not the reverse."""
         loss, refuses = float(udp is Rule.DROP), udp in {Rule.REJECT, Rule.RESET}
         self._add(Cut(frozenset(sources), frozenset(targets), loss, streams=False, refuses=refuses, connections=tcp))
 

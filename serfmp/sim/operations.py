@@ -1,7 +1,7 @@
 """The catalogue of ordinary operations: what operators and networks do to a cluster every day.
 
-Each operation acts on a `Trial` and returns when the last step is done. Durations are probe periods. With every
-profile and size, a suspicion lasts at least 4 periods, so a fault of `BRIEF` must not make a member fail.
+Each operation acts on a `Trial` and returns when the last step is done. Durations are measured in probe periods. A
+suspicion always lasts at least 4, so a `BRIEF` fault must not make a member fail.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from serfmp.sim.trial import LONGEST, SEEDS, Trial
 BRIEF: Final = 2.5
 """Duration of a brief fault, in probe periods: shorter than any suspicion."""
 LONG: Final = 45
-"""Duration of a long fault, in probe periods: longer than most suspicions, and than SWIM keeps failed members."""
+"""Duration of a long fault, in probe periods: usually enough for SWIM to fail and forget a member."""
 BATCHES: Final = 6
 """Maximum number of steps of a rolling restart. Larger clusters restart several hosts at once."""
 
@@ -38,7 +38,7 @@ def _batches(trial: Trial) -> list[list[SimulatedHost]]:
 
 
 def stop_all_then_start_all(trial: Trial, *, snapshot: bool, pause: float) -> None:
-    """Stop all agents in order, then start them in the same order."""
+    """Stop all agents, oldest first, then start them in the same order."""
     for batch in _batches(trial):
         trial.stop(batch)
         trial.wait(pause)
@@ -57,7 +57,7 @@ def restart_in_turn(trial: Trial, *, snapshot: bool, down: float) -> None:
 
 
 def leave_and_return_in_turn(trial: Trial) -> None:
-    """Let each batch of agents leave and join again before the next one."""
+    """Gracefully restart the agents, one batch at a time."""
     for number, batch in enumerate(_batches(trial)):
         trial.wait(5 if number else 0)
         trial.drain(batch)
@@ -66,7 +66,7 @@ def leave_and_return_in_turn(trial: Trial) -> None:
 
 
 def restart_all_but_one(trial: Trial) -> None:
-    """Let all agents but the last leave and start again together. None of them has the last one as its seed."""
+    """Gracefully restart all agents at once, except for one that is not a seed node."""
     restarted = trial.members[:-1]
     trial.drain(restarted)
     trial.wait(2)
@@ -87,7 +87,7 @@ def leave(trial: Trial, *, share: float) -> None:
 
 
 def join_while_seeds_are_down(trial: Trial) -> None:
-    """Restart the last host while all seeds are lost, then bring them back."""
+    """Restart one agent while all seed nodes are down, then restart the seeds."""
     seeds, last = trial.members[:SEEDS], trial.members[-1:]
     trial.stop(seeds, silent=True)
     trial.stop(last)
@@ -101,7 +101,7 @@ def join_while_seeds_are_down(trial: Trial) -> None:
 
 
 def return_elsewhere(trial: Trial, *, share: float, leaves: bool, down: float) -> None:
-    """Start members again at new addresses, as a scheduler of containers does."""
+    """Restart members at new addresses, as a container scheduler would."""
     moved = trial.pick(share)
     if leaves:
         trial.drain(moved)
@@ -135,7 +135,7 @@ def change_address(trial: Trial, *, is_translated: bool) -> None:
 
 
 def reuse_address(trial: Trial) -> None:
-    """Give the address of a lost member to an agent of another cluster."""
+    """Give a dead host's address to an agent of another cluster."""
     [lost] = trial.pick()
     trial.stop([lost], silent=True)
     trial.wait(3)
@@ -166,7 +166,7 @@ def lose(trial: Trial, *, share: float, silent: bool) -> None:
 
 
 def lose_twice(trial: Trial, *, silent: bool, share: float = 0.0, down: float = 12) -> None:
-    """Crash members, restart them, and crash them again. A join during the first outage reorders everyone's probes."""
+    """Crash the same members twice. In between, add a new member so that the probe order changes."""
     hosts = trial.pick(share)
     trial.stop(hosts)
     trial.wait(down)
@@ -190,9 +190,9 @@ def lose_after_partition(trial: Trial) -> None:
 
 
 def pause(trial: Trial, *, periods: float, tcp: Rule = Rule.ACCEPT) -> None:
-    """Pause a member's process for `periods`.
+    """Freeze a random member's process for `periods` probe intervals.
 
-    The firewall rule `tcp` applies to its inbound connections from now on.
+    The firewall rule `tcp` is applied to the member's inbound connections, and stays after the pause.
     """
     [host] = trial.pick()
     trial.network.filter(_names(trial.others([host])), [host.name], Rule.ACCEPT, tcp)
@@ -249,7 +249,7 @@ def divide(trial: Trial, *, share: float, periods: float, udp: Rule = Rule.DROP,
 
 
 def miss_routes(trial: Trial) -> None:
-    """Restart a member that reaches only a third of the others for a while."""
+    """Restart a member into a temporary partition, where it can reach only a third of its peers."""
     one = trial.pick()
     trial.drain(one)
     trial.network.partition(_names(one), _names(host for n, host in enumerate(trial.others(one)) if n % 3))
@@ -258,7 +258,7 @@ def miss_routes(trial: Trial) -> None:
 
 
 def change_during_loss(trial: Trial, *, periods: float, at_sender: bool, at_receiver: bool) -> None:
-    """Change the tags of a member while it cannot send by UDP, or another one cannot receive."""
+    """Change a member's tags while UDP is blocked at that member, at one of its peers, or at both."""
     sender, receiver = trial.rng.sample(trial.members, 2)
     if at_sender:
         trial.network.cut([sender.name], _names(trial.members), streams=False)
@@ -284,7 +284,7 @@ def lose_packets(trial: Trial, *, loss: float) -> None:
 
 
 def lose_udp_and_packets(trial: Trial, *, loss: float) -> None:
-    """Let only TCP reach a member, while a share of all packets is lost."""
+    """Block one member's UDP traffic for a while, and meanwhile drop the fraction `loss` of all other packets."""
     one = trial.pick()
     names, others = _names(one), _names(trial.others(one))
     trial.network.cut(names, others, streams=False)

@@ -1,8 +1,8 @@
 """Invariants of queries: who gets, acknowledges and answers them, how often, and until when.
 
-The simulation must `announce` each query's name and filters. A query is identified by its Lamport time and ID. Checks
-on its recipients span detector restarts, but not agent restarts. Checks on its sender cover one detector only, because
-the saved state does not record who has answered.
+The simulation must `announce` each query's name and filters. A query is identified by its Lamport time and ID. A
+running agent must never answer twice, even across restarts of its detector process. The checks on the sender are reset
+whenever its detector restarts, because the saved state does not record who has answered.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class QueryFilter:
     ack: bool
 
     def accepts(self, node: str) -> bool:
-        """Return whether the query is for a node."""
+        """Return whether the query targets `node`."""
         return self.nodes is None or node in self.nodes
 
 
@@ -55,7 +55,10 @@ class QueryInvariants:
         self._names: dict[tuple[int, int], str] = {}
         self._deadlines: dict[tuple[SimulatedHost, int, int, int], float] = {}
         self._answered: dict[tuple[SimulatedHost, int, int, int, bool], int] = {}
-        """The output batch in which each answer was sent, by (host, agent start count, Lamport time, ID, is ack)."""
+        """The simulation step in which each ack or response was first sent, to detect duplicates.
+
+        The keys are (host, agent start count, Lamport time, query ID, whether it is an ack).
+        """
         self._progress: dict[tuple[SimulatedHost, int, int, int], _Progress] = {}
         self._batch = 0
 
@@ -64,7 +67,7 @@ class QueryInvariants:
         self._filters[name] = query_filter
 
     def query_delivered(self, host: SimulatedHost, event: QueryReceived) -> None:
-        """Check a query that a consumer got."""
+        """Check that a delivered query was really sent, and targets `host`."""
         query_filter = self._filters.get(event.name)
         if query_filter is None:
             self._fail(host, "Queries", f"query {event.name} was never sent")

@@ -1,14 +1,15 @@
-"""Random histories of rollbacks. `python -m serfmp.sim.rollouts -rollback` runs them.
+"""Simulates rollbacks under random faults. `python -m serfmp.sim.rollouts -rollback` runs them.
 
-A fleet of 4 to 12 hosts has a bad desired release. One host may be stuck, a patch or a deploy may be under way, and
-packets may get lost. The operator may first mistype the version, or kill the command. These must hold:
+A fleet of 4 to 12 hosts runs a bad release that was deployed with `-keep`. One host may be stuck, another rollout may
+be under way, and packets may get lost. The operator may first mistype the version, or kill the command. These must
+hold:
 
-    alone     a host is never in two runs, and runs once for an ID
-    serving   a rollback never takes the last host out of service
-    typo      a mistyped version never becomes desired, and reaches at most two hosts however often it is repeated
-    honest    a rollback is `ok` only if every host has the good release, and otherwise names the stuck host
-    progress  the healthy hosts have the good release in bounded time, and it becomes desired; once the stuck host
-              is repaired, it catches up without a further command
+- alone: a host runs one rollout at a time, and never runs the same rollout twice
+- serving: a rollback never takes the last host out of service
+- typo: a mistyped version never becomes the desired release, and reaches at most two hosts even if retried
+- honest: a rollback is `ok` only if every host has the good release, and otherwise names the stuck host
+- progress: in bounded time, the good version reaches the healthy hosts and becomes the desired release; once the stuck
+  host is repaired, it catches up automatically
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ HOST_TIME: Final = 2 * (DRAIN + HANDLER_TIME)
 """Seconds that a rollback may take per host, allowing for lost packets and one run of a competing rollout."""
 
 CATCH_UP_TIME: Final = 900.0
-"""Seconds after the repair within which the stuck host must have the good release, allowing for a hung disk write."""
+"""Seconds allowed for a repaired host to complete the rollback. Long enough for a stalled disk write."""
 
 
 class RollbackHistory:

@@ -49,7 +49,7 @@ It is below every simulated timeout, because rollouts guarantee nothing about a 
 """
 
 VIEW_AGE: Final = 1.5
-"""Greatest age in seconds of the tags that a command sees."""
+"""Maximum seconds by which the rollout command's view of member tags lags behind."""
 
 DETECTION: Final = 5.0
 """Seconds after which an agent that is down counts as failed."""
@@ -63,9 +63,9 @@ class TrueRun:
     is_busy: bool = False
     """Whether the node has started its run, and has not finished it."""
     has_succeeded: bool = False
-    """Whether the handler has succeeded, or a reboot has ended it."""
+    """Whether the handler succeeded. Being terminated by a reboot counts as success."""
     has_failed: bool = False
-    """Whether anything went wrong: the handler, a check, the host."""
+    """Whether the handler, a health check or the host failed."""
     has_rebooted: bool = False
     has_restarted: bool = False
     is_drained: bool = False
@@ -75,11 +75,11 @@ class TrueRun:
     ended_at: float = 0.0
     """When the handler ended."""
     is_too_late: bool = False
-    """Whether the drain or the handler began after the node had confirmed the end of the rollout."""
+    """Whether the node began its drain or handler after acknowledging an `EndRun` request, which must never happen."""
     passed_at: float = math.inf
     """When the node became `ok`."""
     falls_at: float = math.inf
-    """When the release crashes, although it was healthy at first."""
+    """The time at which the initially healthy release will crash."""
 
 
 @dataclass(slots=True)
@@ -97,13 +97,13 @@ class RolloutWorld:
     tasks: dict[str, RolloutTask] = field(default_factory=dict)
     """The task of each rollout that has started on any node, by rollout ID."""
     idle: dict[str, set[str]] = field(default_factory=dict)
-    """By rollout ID, the nodes that served no traffic at planning time, while others did."""
+    """The targets that had no traffic at planning time while other targets did, keyed by rollout ID."""
     relapse_rate: float = 0.0
     on_end: Callable[[EndRun, str], None] = lambda _request, _node: None
     """Called with an `EndRun` request and the name of the node that received it."""
     on_keep: Callable[[RolloutProgress, KeptRelease], None] = lambda _progress, _release: None
     apart: frozenset[str] = frozenset()
-    """The hosts on one side of a partition that gossip has noticed."""
+    """The partitioned hosts, which the other members see as failed."""
 
     def members(self, seen_by: str = "") -> list[KnownMember]:
         """Return the member list as host `seen_by` sees it: nodes across a partition appear failed."""
@@ -117,7 +117,7 @@ class RolloutWorld:
         return (source in self.apart) == (target in self.apart)
 
     def find_doubt(self, name: str) -> str:
-        """Return why a host's view may be stale if a partition leaves it at most half of the live hosts; else ""."""
+        """Return a partition warning, or "" if the host `name` can reach a majority of the live hosts."""
         reached = [self.can_reach(name, node.name) for node in self.nodes.values() if node.is_up]
         return "it may be cut off" if not all(reached) and 2 * sum(reached) <= len(reached) else ""
 
@@ -140,7 +140,10 @@ class RolloutWorld:
 
 
 class SimulatedClocks:
-    """A simulated process with its own clocks, timers, cluster view and queries. A crash cancels its timers."""
+    """Base class for simulated processes, giving each its own clocks, timers, cluster view and a way to send queries.
+
+    A crash cancels the process's timers.
+    """
 
     def __init__(self, world: RolloutWorld, name: str) -> None:
         self.world = world
@@ -243,7 +246,7 @@ class SimulatedTarget(SimulatedClocks):
         self.call_later(self.world.rng.uniform(0, SERF_RUN), end)
 
     def crash(self) -> None:
-        """Kill the agent with its handlers."""
+        """Kill the agent and its running handlers."""
         super().crash()
         self._down_at = self.world.scheduler.now
         for (_, node), run in self.world.runs.items():
@@ -263,7 +266,7 @@ class SimulatedTagged(SimulatedTarget):
         super().__init__(world, name)
         self.boot = self.agent = "0"
         self.offers: tuple[str, ...] = ("web",)
-        """The host's services. Handlers affect `web`; any other service always fails."""
+        """The host's services. A deploy can break or repair `web`. Any other service always fails its checks."""
         self.is_drained = False
         self.files: dict[str, bytes] = {}
         self.disk_error = ""
@@ -288,18 +291,18 @@ class SimulatedTagged(SimulatedTarget):
         self.catch_up.look()
 
     def receive_release(self, release: KeptRelease) -> None:
-        """Store a desired release, unless the host has a newer one."""
+        """Record the release that this host should run, unless it knows a newer one."""
         present = self.releases.get(release.name)
         if present is None or (release.serial, release.id) >= (present.serial, present.id):
             self.releases[release.name] = release
             self.catch_up.look()
 
     def own(self) -> KnownMember:
-        """Return the host as a member."""
+        """Return this host's own entry in the member list."""
         return KnownMember(self.name, self.status, self.tags)
 
     def values_doubt(self) -> str:
-        """Return why the host's desired releases may be stale, or "" if they are current."""
+        """Return why the key-value store may be stale, or "" if it is current."""
         return "" if self.is_sure else "it has not compared its values"
 
     def seconds_in_cluster(self) -> float:
@@ -327,7 +330,7 @@ class SimulatedTagged(SimulatedTarget):
         self._node.handle(request, on_reply)
 
     def restart(self, *, reboots: bool = False) -> None:
-        """Start the agent again, with what its disk has."""
+        """Restart the agent from the state saved on its simulated disk."""
         super().restart()
         self.agent += "1"
         self.boot += "1" if reboots else ""
@@ -422,7 +425,7 @@ class SimulatedTagged(SimulatedTarget):
         return 0
 
     def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
-        """Begin or end a drain."""
+        """Take the host out of service, or put it back."""
         if is_drained and not self.world.truth(task.id, self.name).handler_runs:
             self.world.begin(task.id, self.name).is_too_late = task.id in self.ended
         self.is_drained = self.world.truth(task.id, self.name).is_drained = is_drained
@@ -446,7 +449,7 @@ class SimulatedTagged(SimulatedTarget):
         """Do nothing: statically configured services never need to be announced as missing."""
 
     def services(self) -> tuple[str, ...]:
-        """Return the names of the services."""
+        """Return this host's service names."""
         return self.offers
 
     def registered(self, since: float | None = None) -> tuple[InstanceHealth, ...]:
@@ -455,7 +458,7 @@ class SimulatedTagged(SimulatedTarget):
         return ()
 
     def begin_gate(self, services: Collection[str]) -> None:
-        """Skip the checks that start a health gate: the simulation already knows the services' health."""
+        """Do nothing: the simulation knows the services' health after a deploy without running checks."""
 
     def hurry(self, services: Collection[str], every: float) -> None:
         """Do nothing: the simulation knows the services' health without running checks."""
@@ -497,12 +500,15 @@ class SimulatedCommand(SimulatedClocks):
         self.on_query: Callable[[RolloutQuery], None] = lambda _query: None
 
     def known_serial(self, name: str) -> int:
-        """Return the serial number of the desired release on the command's host."""
+        """Return the serial number of the `-keep` release that the local agent has stored under `name`, or 0."""
         own = self.world.nodes[self.name]
         return own.catch_up.known_serial(name) if isinstance(own, SimulatedTagged) else 0
 
     def keep(self, progress: RolloutProgress) -> tuple[ProblemKind, str]:
-        """Store the desired release on the command's host. Return an error if that host is down or lacks a majority."""
+        """Record on the local agent that hosts should run this rollout's release.
+
+        Return an error if that agent is down or cannot reach most live hosts.
+        """
         world, own = self.world, self.world.nodes[self.name]
         if not isinstance(own, SimulatedTagged) or not own.is_up:
             return ProblemKind.NONE, "the agent is down"

@@ -1,4 +1,4 @@
-"""Checks each query of a simulated driver against what has really happened. `serfmp.sim.rollouts` lists the rules."""
+"""Checks that a simulated rollout command's queries obey the rules listed in `serfmp.sim.rollouts`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from serfmp.rollout.steps import RolloutQuery
 from serfmp.sim.rollout_hosts import SimulatedCommand, SimulatedTagged, TrueRun
 
 NOTICE_TIME: Final = 8.0
-"""Seconds within which a rollout must notice a finished node's failure, allowing for stale tags and late responses."""
+"""Seconds within which a rollout must notice that an already deployed node has failed.
+
+This allows for gossip and response delays.
+"""
 
 CLOCK_ERROR: Final = 0.97
 """Minimum ratio of true to measured duration, which allows for clocks that run fast."""
@@ -80,7 +83,7 @@ class DriverWatch:
     def _may_be_canary(self, name: str) -> bool:
         """Return whether a target may count as a canary.
 
-        It cannot if the driver saw it get no traffic, or if it was idle at the start and finished without passing.
+        A target is ruled out if it gets no traffic, or if it was out of service both before and after its deploy.
         """
         status = self._progress.status(name)
         stays_sick = status.state in FINISHED and "web" not in status.verified
@@ -89,11 +92,11 @@ class DriverWatch:
         )
 
     def _is_ours(self, node: str) -> bool:
-        """Return whether the watched command started a run on `node` that is still in progress."""
+        """Return whether this rollout command is still deploying to `node`."""
         return node in self._asked and self._truth(node).is_busy and not self._progress.targets[node].judged
 
     def _find_fallen(self) -> list[str]:
-        """Return the targets that passed their health gate, but crashed over `NOTICE_TIME` seconds ago."""
+        """Return the successfully deployed targets whose service crashed more than `NOTICE_TIME` seconds ago."""
         before = self._world.scheduler.now - NOTICE_TIME
         return [
             name

@@ -1,24 +1,25 @@
-"""Random histories of rollouts: `python -m serfmp.sim.rollouts -seeds 1000`, or `-seed N` for the log of one.
+"""Simulates random rollouts: `python -m serfmp.sim.rollouts -seeds 1000`, or `-seed N` for the log of one.
 
 Operators begin, overlap, interrupt, kill, resume, replace and abort rollouts of the same name, while packets are lost,
 the network is cut, agents restart or leave, releases crash, disks fill up, hang or are cloned, and clocks jump. Then
 the faults end, and one operator cleans up. Throughout, these must hold, judged by what really happened:
 
-    once      no node runs twice for one ID
-    window    at most `parallel` nodes are busy, and all canaries are ok before another node starts
-    budget    a driver that knows of too many failures starts nothing, and no driver gets further than the window
-    alone     two rollouts with a common tagged target never run on it, or anywhere, at the same time
-    report    a state in a report is true, and only `ok` has ended a drain
-    free      a node never holds a name after the end, and a rollout that has ended anywhere blocks no new one
-    serving   targets that are out of service go first, and no driver starts the last passing instance
-    healthy   no start and no `ok` follows the crash of a finished node beyond the budget
-    soak      no other node starts before the canaries have soaked, or before a person has ended the pause;
-              without canaries, no node is ok before its own soak
-    left      no driver waits for a target that has left
-    live      a good release ends as `ok` on all live nodes, although some are terminated early, or leave when done
-    stop      after a node has confirmed the end, no handler begins, and only a handler that is not killed keeps it busy
-    states    a node changes its state only as `NEXT_STATES` allows
-    word      the list and the report of a rollout have the same status
+- once: no node runs twice for one ID
+- window: at most `parallel` nodes are busy, and all canaries are ok before another node starts
+- budget: a command that knows of too many failures starts nothing; failures exceed the limit by at most `parallel`
+- alone: two rollouts never run at the same time if they share a target that has orchestration enabled
+- report: reported states are true, and a failed run leaves its node drained
+- free: ending a rollout frees its name, and a rollout that has ended on any node blocks no new one
+- serving: targets that are out of service go first, and no deploy takes down a service's last healthy instance
+- healthy: once crashes of deployed nodes exceed the failure limit, no node starts and the rollout cannot succeed
+- soak: no other node starts before the canaries have soaked, or before a person has ended the pause; without canaries,
+  no node is ok before its own soak
+- left: no command waits for a target that has left
+- live: a good release ends as `ok` on all live nodes, although some are terminated early, or leave when done
+- stop: a node that has acknowledged a rollout's end starts no handler, and stays busy only to finish a running one that
+  was not killed
+- states: a node changes its state only as `NEXT_STATES` allows
+- word: `-list` and `-show` use the same word for a rollout's status
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from serfmp.sim.rollout_hosts import DETECTION, RolloutWorld, SimulatedCommand, 
 from serfmp.sim.rollout_watch import CLOCK_ERROR, DriverWatch
 
 FAULT_TIME: Final = 40.0
-"""Seconds during which faults and operators act."""
+"""Length, in seconds, of the phase with random faults and operator commands."""
 
 COMMAND_TIME: Final = 2000.0
 """Seconds within which every command must end."""
@@ -57,7 +58,7 @@ TIMEOUT: Final = 15.0
 FIRST_ID: Final = "00000000"
 
 STOP_TIME: Final = 3.5
-"""Seconds within which a fault-free node must be idle after cancelling its run, including a final health gate."""
+"""Seconds that a healthy node may take to become idle after its run is canceled, including final health checks."""
 
 
 class RolloutHistory:
@@ -275,7 +276,10 @@ class RolloutHistory:
             self._scheduler.after(self._rng.uniform(10, 40), node.restart)
 
     def _wipe(self) -> None:
-        """Wipe the disk of a node that has started its run, and kill all commands. The node may return as a clone."""
+        """Erase the rollout records of a node that has begun deploying, and kill every running rollout command.
+
+        The node may restart with another node's records, like a cloned machine.
+        """
         started = [node for node in self._tagged if node.is_up and self._has_started(FIRST_ID, node)]
         if not self._wiped and len(self._plans) == 1 and started:
             node, original = self._rng.choice(started), self._rng.choice(self._tagged)
@@ -363,7 +367,7 @@ class RolloutHistory:
         return run.has_succeeded and not run.is_busy and not run.is_drained and has_returned
 
     def _find_idle(self, plan: RolloutPlan) -> set[str]:
-        """Return the targets that get no traffic; none if the rollout has no health gate, or no target is serving."""
+        """Return the targets that get no traffic while others do. Empty if the rollout skips health checks."""
         serving = {one.name for one in self._tagged if one.tags.get("svc.web") == "80"}.intersection(plan.targets)
         return set(plan.targets) - serving if serving and plan.task.gate else set()
 
@@ -457,7 +461,7 @@ class RolloutHistory:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run histories. Return 1 if an invariant did not hold."""
+    """Run the rollout simulations. Return 1 if an invariant was violated."""
     parser = argparse.ArgumentParser(prog="python -m serfmp.sim.rollouts", description="Simulate rollouts with faults.")
     mode = parser.add_mutually_exclusive_group(required=True)
     mode.add_argument("-seed", "--seed", type=int, help="run the history of this seed, and print its story")

@@ -1,6 +1,6 @@
 """Measures how long changes take to reach all members of a large cluster, and what each member sends.
 
-One cluster goes through all steps, and its queues are empty before each. Times are seconds of virtual time, in which
+All measurements share one cluster, and gossip settles between them. Times are seconds of virtual time, in which
 processors are infinitely fast. Traffic is the mean of all running members.
 """
 
@@ -23,18 +23,18 @@ from serfmp.sim.large_cluster import ACKED, LONGEST, LargeCluster, member_name
 from serfmp.values.limits import VALUE_LIMIT
 
 PAYLOAD: Final = 100
-"""Bytes of an event, and of a small value."""
+"""The size in bytes of each user event payload, and of each small key-value write."""
 EVENT_RATE: Final = 50
 """Events per second under load, each from a random member."""
 LOAD_START: Final = 2
 """Seconds of load until the queues reach their steady-state depth."""
 LOAD_TIME: Final = 2
-"""Seconds of load after `LOAD_START`, in which the traffic is measured."""
+"""Seconds to measure traffic under load, after a warm-up of `LOAD_START`."""
 BURST: Final = 30
-"""Values in a burst. Each comes from a random member, all within one second."""
+"""Number of key-value writes in a one-second burst, each from a random member."""
 ZONES: Final = 3
 IDLE_WORK: Final = 20_000
-"""Limit on members × simulated seconds when measuring idle traffic."""
+"""Idle traffic is measured for at most this many seconds, divided by the cluster size."""
 
 Figures = dict[str, list[float]]
 """The samples of each measurement, by name."""
@@ -142,7 +142,7 @@ class Sizing:
         self.figures["value"].append(self.cluster.wait())
 
     def write_large_value(self) -> None:
-        """Write the largest value, and wait for its confirmations as `serfmp value set -wait` does."""
+        """Write a value of the maximum allowed size, and wait for confirmation as `serfmp value set -wait` does."""
         cluster, host, begun = self.cluster, self._choose(), self.cluster.now
         key, written = self._write(host, VALUE_LIMIT)
         version = self._wait_for_answer(host, written)
@@ -155,7 +155,7 @@ class Sizing:
         self.figures["large value"].append(cluster.known_at.get(key, math.inf) - begun)
 
     def write_burst(self) -> None:
-        """Write many values, and measure from the first write."""
+        """Write a burst of values, and measure the total time until every member has them."""
         for _ in range(BURST):
             self._write(self._choose(), PAYLOAD)
             self.cluster.run(1 / BURST)

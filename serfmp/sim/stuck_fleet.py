@@ -1,6 +1,6 @@
-"""A simulated fleet whose desired release is bad, and the ways in which one of its hosts can be stuck.
+"""A simulated fleet that needs a rollback, and the faults that can make one of its hosts get stuck.
 
-Handlers take a fixed time here, so a rollback with a fault can be compared with one without.
+Handlers take a fixed time here, so tests can measure how much a fault slows a rollback down.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Effect(StrEnum):
     CRASHES = "crashes"
     """The handler crashes the agent."""
     RELAPSES = "relapses"
-    """The service fails ten seconds after passing its health gate."""
+    """The service fails ten seconds after a successful deploy."""
 
 
 class ScriptedHost(SimulatedTagged):
@@ -59,7 +59,7 @@ class ScriptedHost(SimulatedTagged):
         self.is_deaf = False
         """Whether the host's worker process hangs, so that the host is alive but does not respond."""
         self.unhang: Callable[[], None] | None = None
-        """Lets the handler that hangs finish."""
+        """A callback that makes the hung handler finish; None if no handler is hung."""
         self.drains: set[str] = set()
         """The names of the rollouts that have drained this host."""
         super().__init__(world, name)
@@ -73,12 +73,12 @@ class ScriptedHost(SimulatedTagged):
             super().receive(query, respond)
 
     def receive_release(self, release: KeptRelease) -> None:
-        """Store a desired release, unless the host's worker hangs."""
+        """Record the release that this host should run, unless the host's worker process is hung."""
         if not self.is_deaf:
             super().receive_release(release)
 
     def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
-        """Add or remove the drain owned by the task's rollout name."""
+        """Take the host out of service, or put it back unless another rollout also took it out."""
         super().drain(task, is_drained, done)
         self.drains = self.drains | {task.name} if is_drained else self.drains - {task.name}
         self.is_drained = bool(self.drains)
@@ -123,7 +123,10 @@ class ScriptedHost(SimulatedTagged):
 
 
 class StuckFleet:
-    """Web hosts on which `BAD` was deployed with `options`, and a balancer from which the commands run."""
+    """A simulated fleet of web hosts running the `BAD` release, plus a load balancer that launches the rollouts.
+
+    `options` are the rollout options used to deploy `BAD`.
+    """
 
     def __init__(self, names: Iterable[str], seed: int = 0, **options: Any) -> None:
         rng, scheduler = Random(seed), Scheduler()
@@ -132,7 +135,7 @@ class StuckFleet:
         self.balancer.offers = ()
         self.hosts: dict[str, ScriptedHost] = {}
         self.commands: dict[str, SimulatedCommand] = {}
-        """The command of each rollout, by ID."""
+        """The simulated `serfmp rollout` process that runs each rollout, by rollout ID."""
         self._options = {"service": "web", "drain": DRAIN, "keep": True, **options}
         for name in names:
             self.add(name)
@@ -142,7 +145,7 @@ class StuckFleet:
 
     @property
     def kept(self) -> KeptRelease | None:
-        """The desired release."""
+        """The release that hosts should run, if one was stored."""
         return self.balancer.releases.get(NAME)
 
     def add(self, name: str) -> ScriptedHost:
@@ -173,16 +176,16 @@ class StuckFleet:
         return self._launch(self._plan(NAME, payload, RolloutOptions(**self._options | options)))
 
     def patch(self, **options: Any) -> RolloutProgress:
-        """Start a rollout named `patch`, which competes with deploys."""
+        """Start a rollout named `patch`, which blocks deploys on each host while running there."""
         return self._launch(self._plan("patch", b"patch", RolloutOptions(service="web", drain=DRAIN, **options)))
 
     def roll_back(self, payload: bytes = GOOD, *, kill: bool = False, **given: Any) -> RolloutProgress:
-        """Begin a rollback. Raise `UserError`."""
+        """Begin a rollback. Raise `UserError` if the options are invalid."""
         options = rollback.make_options(given, self.kept, self.world.members())
         return self._launch(rollback.convert(self._plan(NAME, payload, options), given, self.kept), kill=kill)
 
     def resume(self, plan: RolloutPlan) -> RolloutProgress:
-        """Continue a rollout with a new command."""
+        """Simulate `serfmp rollout -resume`."""
         progress = RolloutProgress(plan)
         command = self.commands[plan.task.id] = SimulatedCommand(self.world, BALANCER)
         command.drive(procedures.resume(progress, command), lambda: None)

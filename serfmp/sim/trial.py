@@ -2,14 +2,14 @@
 
 An operation (see `operations`) acts on the trial. When it returns, the trial measures three figures:
 
-* *False failures*: members that were reported as failed although their agent was never stopped, and the operation did
-  not excuse it.
-* *Seconds* from the end of the operation until the views are right and stay so: all agents run that should, each shows
+* *False failures*: members that were reported as failed although their agent was never stopped. An operation can
+  exempt members that it expects to fail.
+* *Seconds* from the end of the operation until the cluster converges permanently: all expected agents run, each shows
   the others as alive at their addresses and with their tags, and none shows a wrong status of a stopped member,
   or a member of another cluster.
 * *Packets* per member and probe period, from the start of the operation until `WATCHED` periods after its end.
 
-All durations of operations are probe periods, so that they mean the same with each profile.
+Operations measure time in probe periods rather than seconds, so that they scale with each timing profile.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ WATCHED: Final = 30
 LONGEST: Final = 400
 """Probe periods after which a trial stops waiting for correct member lists."""
 STEP: Final = 0.1
-"""Probe periods between two checks of the agents' member lists."""
+"""The interval between checks of the agents' member lists, measured in probe periods."""
 ATTEMPT_PACKETS: Final = 2
 """Number of packets counted for each TCP connection attempt."""
 CONNECTION_PACKETS: Final = 6
-"""Number of additional packets counted for a successful TCP connection."""
+"""Packets counted for a successful TCP connection, on top of `ATTEMPT_PACKETS`."""
 SEEDS: Final = 3
-"""Number of hosts that agents join when they start."""
+"""The number of seed nodes, which a starting agent contacts to join the cluster."""
 RETRY_JOIN: Final = 5
 """Probe periods between two attempts to join."""
 
@@ -53,11 +53,11 @@ NAMES: Final[tuple[Callable[[int, int, Random], str], ...]] = (
     lambda number, size, _rng: f"ip-10-0-{4 * number // size}-{number + 100}",
     lambda _number, _size, rng: f"api-7d9f8c6b5-{rng.getrandbits(32):08x}",
 )
-"""Host name generators. With the first three, consecutively added hosts get neighboring names."""
+"""Host name generators: three sequential, and one random."""
 
 
 class Figures(NamedTuple):
-    """A trial's results: false failures, seconds to converge, and packets per member and probe period."""
+    """A trial's results: false failures, seconds to converge, and packet rate (per member, per probe period)."""
 
     false_failures: float
     seconds: float
@@ -65,7 +65,7 @@ class Figures(NamedTuple):
 
 
 class Trial(Cluster):
-    """A cluster whose members know each other. `members` has its hosts in the order in which they were added."""
+    """A cluster for measuring how disruptive an operation is. `members` lists the hosts, oldest first."""
 
     def __init__(self, seed: int, size: int, profile: Profile, **config: Unpack[Overrides]) -> None:
         super().__init__(seed, profile, **config)
@@ -85,10 +85,10 @@ class Trial(Cluster):
         self.wait(self.rng.uniform(10, 20))
 
     def batch_ended(self, host: SimulatedHost, effects: list[Effect]) -> None:
-        """Skip updating the trace hash, which takes a third of the run time."""
+        """Skip the base class's determinism hash, which would take a third of the run time."""
 
     def event_delivered(self, _host: SimulatedHost, _consumer: str, event: Event) -> None:
-        """Record false failures."""
+        """Record the members that a `member-failed` event wrongly reports as failed."""
         if isinstance(event, MembersChanged) and event.kind is EventKind.MEMBER_FAILED:
             names = {member.name for member in event.members}
             self._falsely_failed |= names - self._excused
@@ -100,7 +100,7 @@ class Trial(Cluster):
         self.run(periods * self.profile.probe_interval)
 
     def pick(self, share: float = 0.0) -> list[SimulatedHost]:
-        """Return this share of the members at random, and at least one. The first seed is never among them."""
+        """Return a random fraction `share` of the members (at least one), never including the first seed node."""
         return self.rng.sample(self.members[1:], max(1, int(share * len(self.members))))
 
     def others(self, hosts: Iterable[SimulatedHost]) -> list[SimulatedHost]:
@@ -113,7 +113,10 @@ class Trial(Cluster):
         self._excused |= {host.name for host in hosts}
 
     def stop(self, hosts: Iterable[SimulatedHost], silent: bool = False) -> None:
-        """Stop agents without a graceful leave. With `silent`, their hosts are lost too."""
+        """Stop agents without a graceful leave.
+
+        With `silent`, connections to them time out instead of being refused.
+        """
         for host in hosts:
             state = host.snapshot = host.snapshot or SnapshotState()
             for line in snapshot_lines(host.saved):
@@ -153,7 +156,7 @@ class Trial(Cluster):
         self.join(self.members[-1], self.members[0])
 
     def change_tags(self, host: SimulatedHost) -> None:
-        """Change a tag of a member, as a drain does."""
+        """Change one of a member's tags."""
         self._changed_tags.add(host.name)
         self.request(host, TagsRequest({"changed": str(self.now)}, ()))
 
@@ -180,7 +183,7 @@ class Trial(Cluster):
     # --- measuring ----------------------------------------------------------------------------------------------------
 
     def measure(self, operation: Callable[[Trial], None]) -> Figures:
-        """Carry out an operation, and watch the cluster afterwards."""
+        """Run `operation`, and return its false failures, convergence time and packet rate."""
         begun, before = self.now, self._count_packets()
         operation(self)
         ended, interval = self.now, self.profile.probe_interval
@@ -197,7 +200,10 @@ class Trial(Cluster):
         )
 
     def _watch(self, periods: int) -> float:
-        """Run for at least `periods`, and until all views are correct. Return the seconds until they stayed correct."""
+        """Return the seconds that all member lists take to become and stay correct; infinity on timeout.
+
+        The simulation runs for at least `periods` probe intervals.
+        """
         begun, right_since = self.now, math.inf
         for step in range(round(LONGEST / STEP)):
             # Right views are checked only once in a period, because that takes longest.

@@ -1,17 +1,19 @@
-"""Random histories of the key-value store, with packet loss, partitions, restarts, failing disks and clock skew.
+"""Simulates the key-value store under random packet loss, partitions, restarts, failing disks and clock skew.
 
-One host has no orchestration. A history writes and deletes a few keys on the others, between faults. Then all faults
+One host has no orchestration. Each run writes and deletes a few keys on the others, between faults. Then all faults
 end. These invariants must hold:
 
 * Agreement: `AGREEMENT` seconds after the members see each other again, all replicas are equal.
-* Durability: an acknowledged write is lost only to one of higher rank. For a delete: the key does not return.
-* Order: a write is above the version that its writer knew, and no running agent goes back to a lower one.
-* Clock: a version is not ahead of its writer's clock, unless the key had such a version before.
-* Once: a request that is repeated to a new detector gets the same version.
+* Durability: an acknowledged write is lost only to a write that supersedes it. Deleted keys do not reappear.
+* Order: a write gets a higher version than its writer knew, and versions never decrease on a running agent.
+* Clock: a version (a timestamp) is ahead of the writer's clock only if the previous version forces that.
+* Once: a write that is retried after a detector restart gets the same version.
 * Confirmation: a member that has confirmed a write has it on its disk.
-* Majority: a wait succeeds only if its host reaches most members, or if most of those with values have confirmed.
+* Majority: waiting for a write's confirmation succeeds only if the writer reaches most members, or most replicas have
+  confirmed.
 * Applied: a member reports a version as applied only after its handlers have processed it.
-* Evidence: a node that joins after convergence reports being in sync only once it has every key. All eventually do.
+* Evidence: a node that joins after convergence reports being in sync only once it has every key. Every node eventually
+  reports being in sync.
 * Author: a write keeps its user and host, on every member and disk.
 * Patience: a write fails only because of the disk, never because of the rate limit.
 * Silence: the host without orchestration gets no message about values.
@@ -55,7 +57,7 @@ SKEWS: Final = (0.0, 0.0, 0.05, -30.0, 3600.0, -86400.0)
 class _Written(NamedTuple):
     request: SetValueRequest
     known: int
-    """The version of the key that the writer had at the request."""
+    """The key's version on the writing host just before the write."""
 
 
 class ValueHistory(Cluster):
@@ -66,7 +68,7 @@ class ValueHistory(Cluster):
         self._written: dict[tuple[SimulatedHost, int], _Written] = {}
         self._acknowledged: dict[tuple[SimulatedHost, int], ValueEntry] = {}
         self._awaited: dict[tuple[SimulatedHost, int], tuple[ValueEntry, int, int]] = {}
-        """For each wait for a write: the entry, the agent start count, and the number of replicas known then."""
+        """The (entry, agent start count, known replica count) at the start of each wait for replication."""
         self._handled: dict[tuple[str, str], set[int]] = {}
         """The versions that were reported as applied, by host and key."""
         self._last_write: dict[tuple[SimulatedHost, int], int] = {}
@@ -130,7 +132,7 @@ class ValueHistory(Cluster):
         return agreed - begun
 
     def _lose_a_write(self) -> None:
-        """Drop all packets about one write, too briefly for its host to be declared failed."""
+        """Write a value during a very brief partition, and check that the value still reaches every replica."""
         host = self.tagged[0]
         self.network.partition({host.name}, self.hosts.keys() - {host.name})
         self._write(host)
@@ -189,14 +191,14 @@ class ValueHistory(Cluster):
             self.request(host, AwaitValueRequest(entry.key, entry.version, 1.0, goal), host.requests)
 
     def _handle(self, host: SimulatedHost) -> None:
-        """Report all current entries as applied, as the worker does."""
+        """Tell the detector that handlers have processed all key-value entries."""
         entries = _entries(host).values()
         for entry in entries:
             self._handled.setdefault((host.name, entry.key), set()).add(entry.version)
         self.request(host, HandledValuesRequest({one.key: (one.digest, ValueState.APPLIED, "") for one in entries}))
 
     def _await_cut_off(self, host: SimulatedHost) -> None:
-        """Isolate a host until it sees all others as failed, then have it await a write's confirmation."""
+        """Isolate a host until it sees all others as failed, then write there and wait for replication."""
         self.network.partition({host.name}, self.hosts.keys() - {host.name})
         self.run_until(lambda: not host.running_core.serf.members.others_alive(), REUNION)
         self._await(host)

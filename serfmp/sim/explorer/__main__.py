@@ -1,4 +1,4 @@
-"""Command line of the explorer. It exits with 1 if a history breaks a rule in a way that is not accepted."""
+"""Command line of the rollout fault explorer. It exits with 1 on any violation not listed in `accepted`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from serfmp.sim.explorer.suites import SUITES, explore
 
 @dataclass(slots=True)
 class Tally:
-    """Counts of explored histories and their rule violations."""
+    """Counts of simulation runs and their rule violations."""
 
     histories: int = 0
     accepted: int = 0
@@ -31,7 +31,7 @@ class Tally:
     """One example log for each key of `causes`."""
 
     def add(self, other: Tally) -> None:
-        """Count the histories of another tally."""
+        """Add the counts from `other` to this tally."""
         self.histories += other.histories
         self.accepted += other.accepted
         self.violating += other.violating

@@ -14,7 +14,7 @@ class Limit(NamedTuple):
 
     sentence: str
     rules: tuple[str, ...]
-    """Prefixes of the violation messages that this limit explains."""
+    """A rule violation is excused by this known limitation only if its message starts with one of these prefixes."""
     applies: Callable[[History], bool]
 
 

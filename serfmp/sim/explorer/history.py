@@ -1,4 +1,4 @@
-"""One history of the explorer: the operator's commands, the faults, and the rules that `serfmp.sim.explorer` lists."""
+"""Runs one simulated deploy with injected faults, and checks the rules listed in `serfmp.sim.explorer`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ DRAIN: Final = 10.0
 GATE: Final = 2.0
 
 NOTICE_TIME: Final = 8.0
-"""Seconds in which gossip reports a dead host to the rollout command."""
+"""Maximum delay, in seconds, before the rollout command learns through gossip that a host has died."""
 
 ANNOUNCE_TIME: Final = 4.0
 """Seconds within which the rollout command sees a live host's new tags."""
@@ -46,13 +46,13 @@ COMMAND_TIME: Final = 400.0
 CATCH_UP_TIME: Final = 150.0
 
 REMEDIES_LIMIT: Final = 5
-"""Maximum number of remedies that the operator tries before the scenario fails."""
+"""Maximum number of suggested recovery commands to try before the scenario fails."""
 
 OPTIONS_LIMIT: Final = 12
-"""Maximum number of suggested options that the operator tries before they count as a loop."""
+"""How many suggested commands the simulated operator tries before the advice is considered circular."""
 
 QUICK_HANDLER: Final = 0.5
-"""Handler duration in seconds during preparation and final repair, when no faults are tried."""
+"""Seconds that a handler takes during a simulation's fault-free setup and cleanup."""
 
 
 class History:
@@ -63,9 +63,9 @@ class History:
         self.violations: set[str] = set()
         self.story: list[str] = []
         self.steps: list[int] = []
-        """Times at which another fault can be injected. With recovery commands, only times after the deploy."""
+        """Times at which a replay could inject one more fault. Scenarios that test recovery omit the deploy itself."""
         self.has_overlooked_crash = False
-        """Whether a deploy did not target a host whose registered application had crashed after a successful run."""
+        """Whether a deploy missed a host because the application there had crashed and deregistered."""
         rng, self._clock = Random(1), Scheduler()
         self._world = world = AppWorld(rng, self._clock, Network(rng, Conditions(), self._clock), lambda *_: None, 0.0)
         self._nodes = {
@@ -84,7 +84,7 @@ class History:
         """The last deploy or rollback that the operator has typed."""
         self._advice = Advice()
         self._is_following = False
-        """Whether the current command is a suggested fix that the operator ran unquestioned."""
+        """Whether the simulated operator is currently running a suggested fix without checking that it is safe."""
         self._struck: set[str] = set()
         """The hosts into which a fault other than an application crash was injected."""
         self._began = self._clock.now
@@ -236,7 +236,7 @@ class History:
         self._main = self._begin(Line.of(remedy))
 
     def _follow(self, place: Cure) -> None:
-        """Keep running the first remedy that `place` suggests, until the fleet is healthy or needs manual repair."""
+        """Follow the advice from one source, such as `doctor`, until the fleet is healthy or needs manual repair."""
         for _ in range(REMEDIES_LIMIT):
             report = self._main.progress.report() if self._main else None
             advice = self._read_advice()
@@ -280,7 +280,7 @@ class History:
         self._is_following = False
 
     def _take_options(self, choice: Cure) -> None:
-        """Keep following one of each command's suggestions, until a command succeeds or suggests nothing."""
+        """After each failed command, run the suggestion selected by `choice`, until one succeeds or none is offered."""
         taken: list[object] = []
         while self._main and (report := self._main.progress.report()).outcome is not RolloutOutcome.OK:
             options = list_options(self._typed, report, self._advice)
@@ -339,7 +339,7 @@ class History:
         return any(self._serves_everywhere(host.installed) for host in self._hosts)
 
     def _has_late_crash(self) -> bool:
-        """Return whether the new release has crashed after it had started."""
+        """Return whether the new release started successfully on some host and later crashed there."""
         return any(host.installed == NEW and host.has_started and not host.is_running for host in self._hosts)
 
     def _needs_person(self) -> bool:

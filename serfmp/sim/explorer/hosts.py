@@ -1,4 +1,7 @@
-"""The hosts of the explorer. Each has an application, whose true state may differ from what its agent announces."""
+"""Simulated hosts for testing deploys under injected faults.
+
+Each host runs an application, whose true state may differ from what the agent announces.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +28,11 @@ START_TIME: Final = 0.3
 """Seconds from the end of the handler until the application is up."""
 
 OPERATOR: Final = ""
-"""The owner of a drain from `serfmp drain`."""
+"""The entry in `AppHost.drains` that stands for a manual `serfmp drain` rather than a rollout."""
 
 
 class Witness(Protocol):
-    """Callbacks through which a history observes its hosts."""
+    """Callbacks through which a simulation observes its hosts."""
 
     def on_state(self, host: AppHost, task: RolloutTask, state: RunState) -> None:
         """Note that a host has stored a new state of its rollout run."""
@@ -48,11 +51,11 @@ class AppWorld(RolloutWorld):
     broken_releases: set[bytes] = field(default_factory=set)
     """The releases that do not start."""
     unknown_releases: set[bytes] = field(default_factory=set)
-    """The releases whose handler fails, and leaves the application alone."""
+    """The releases that fail to install. The handler exits with an error without stopping the running application."""
     hanging_releases: set[bytes] = field(default_factory=set)
     """The releases whose handler stops the application, and then never ends."""
     is_server_down: bool = False
-    """Whether every handler fails at its download, and leaves the application alone."""
+    """Whether the release download server is down, so deploys fail without stopping the application."""
     handler_time: float = HANDLER_TIME
 
     def members(self, seen_by: str = "") -> list[KnownMember]:
@@ -61,14 +64,14 @@ class AppWorld(RolloutWorld):
         return [node.own() for node in self.nodes.values() if isinstance(node, AppHost)]
 
     def find_doubt(self, name: str) -> str:
-        """Return why the view may be stale if at most half of the members are alive, as an agent does; otherwise ""."""
+        """Return a partition warning, or "" if a majority of the members are alive."""
         del name
         statuses = [node.status for node in self.nodes.values() if node.status != "left"]
         return "it may be partitioned" if 2 * statuses.count("alive") <= len(statuses) else ""
 
 
 class AppHost(SimulatedTagged):
-    """A host that accepts any rollout name. With `registers`, its instance exists only while the application runs."""
+    """A simulated application host. If `registers` is true, its service is registered only while the app runs."""
 
     world: AppWorld
 
@@ -84,16 +87,16 @@ class AppHost(SimulatedTagged):
         self.is_stopped = False
         """Whether the operator has stopped the application, and removed any configured service for it."""
         self.is_sick = False
-        """Whether the host's health check fails for a cause that no release repairs."""
+        """Whether the host's health check fails no matter which release is installed."""
         self.is_firewalled = False
-        """Whether a firewall blocks commands and clients from this host, but not gossip."""
+        """Whether a firewall keeps rollout requests and client traffic from reaching this host. Gossip still works."""
         self.fails_handlers = False
         self.hangs_handlers = False
         self.has_run_handler = False
         self.out_since = math.inf
         """Virtual time at which the host stopped serving; infinite while it serves."""
         self.drains: set[str] = set()
-        """The owners of the host's drains: rollout names, or `OPERATOR`."""
+        """Who took this host out of service: rollout names, or `OPERATOR`."""
         self.handlers: dict[str, Callable[[RunEnd], None]] = {}
         self._was_serving: dict[str, bool] = {}
         """By rollout ID, whether the host was serving when its run began."""
@@ -131,7 +134,7 @@ class AppHost(SimulatedTagged):
         self.set_running(is_running=self.has_started)
 
     def crash(self) -> None:
-        """Kill the agent with its handlers."""
+        """Kill the agent and its running handlers."""
         self._last_announced = self.own()
         super().crash()
         self.handlers.clear()
@@ -172,7 +175,10 @@ class AppHost(SimulatedTagged):
         return KnownMember(self.name, self.status, self.tags, record)
 
     def declared(self) -> tuple[str, ...]:
-        """Return `expected_services`, which omits an application that the operator stopped without draining it."""
+        """Return the `expected_services` setting.
+
+        The simulated operator retires an application either by draining the host or by clearing this setting.
+        """
         return (SERVICE,) if self.declares and (OPERATOR in self.drains or not self.is_stopped) else ()
 
     def expect(self, services: tuple[MissingService, ...]) -> None:
@@ -188,7 +194,7 @@ class AppHost(SimulatedTagged):
         """Accept any handler name."""
 
     def drain(self, task: RolloutTask, is_drained: bool, done: Callable[[str], None]) -> None:
-        """Add or remove this rollout's drain, then call `done(error)`."""
+        """Take the host out of service or put it back, then call `done(error)`."""
         error = ""
         if not is_drained:
             self.drains.discard(task.name)
@@ -210,7 +216,7 @@ class AppHost(SimulatedTagged):
     # --- the handler --------------------------------------------------------------------------------------------------
 
     def run(self, task: RolloutTask, on_end: Callable[[RunEnd], None]) -> None:
-        """Stop the application, install the release, and start it."""
+        """Simulate a deploy handler, which restarts the application with the new release."""
         if self._was_serving.get(task.id) and self.is_healthy:
             self._witness.on_outage(self, task, "handler")
         self._witness.on_handler(self, task)
@@ -234,7 +240,7 @@ class AppHost(SimulatedTagged):
             on_end(RunEnd("exit status 1" if fails else "", int(fails)))
 
     def on_state(self, task: RolloutTask, status: NodeStatus) -> None:
-        """Report a run's new state, and any outage from its drain, to the observer."""
+        """Tell the `Witness` about the deploy's new state, and any resulting outage of this host."""
         if status.state is RunState.WAITING:
             self._was_serving.pop(task.id, None)
         elif status.state in {RunState.DRAINING, RunState.RUNNING} and task.id not in self._was_serving:
@@ -245,7 +251,7 @@ class AppHost(SimulatedTagged):
 
 
 class AppCommand(SimulatedCommand):
-    """A simulated rollout command that reads the members as `serfmp.client.rollouts` does."""
+    """A simulated rollout command that treats vanished services as crashed, like the real client."""
 
     tick = 1.0
 

@@ -33,7 +33,7 @@ class Line(NamedTuple):
 
 
 class Resume(NamedTuple):
-    """`serfmp rollout -resume`."""
+    """A suggestion to continue a rollout with `serfmp rollout -resume`."""
 
     rollout: str
     skip: tuple[str, ...] = ()
@@ -41,14 +41,14 @@ class Resume(NamedTuple):
 
 
 class Abort(NamedTuple):
-    """`serfmp rollout -abort`."""
+    """A suggestion to run `serfmp rollout -abort`."""
 
     rollout: str
     kill: bool
 
 
 class Undrain(NamedTuple):
-    """`serfmp undrain` on each of these hosts."""
+    """A suggestion to run `serfmp undrain` on `hosts`."""
 
     hosts: tuple[str, ...]
 
@@ -57,7 +57,7 @@ Option = Line | Resume | Abort | Undrain
 
 
 def list_options(typed: Line, report: RolloutReport, advice: Advice) -> list[Option]:
-    """Return the next steps that a command's output suggests, in order, except one that needs manual repair first."""
+    """Return the commands that a rollout's output suggests, omitting the retry that must await a manual fix."""
     in_problems = [_read(typed, report, found) for text in report.problems for found in _OPTION.finditer(text)]
     return [*in_problems, *map(Line.of, advice.remedies[1:] if advice.repair else advice.remedies)]
 

@@ -1,4 +1,4 @@
-"""Reproduces the first advice of `serfmp rollout -show NAME` and `serfmp doctor`, with their queries and logic."""
+"""Computes the advice that `serfmp rollout -show NAME` and `serfmp doctor` would print first for a simulated fleet."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from serfmp.rollout.steps import Procedure, Survey
 
 
 def read_show(name: str, members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
-    """Return the advice of `rollout -show NAME`: for the unfinished rollout, or else the newest."""
+    """Return the recovery advice that `serfmp rollout -show NAME` would print."""
     summaries, _ = yield from status_queries.list_all(tagged_members(members))
     named = [one for one in summaries if one.task.name == name]
     chosen = [one for one in named if one.status not in {RolloutStatus.OK, RolloutStatus.ENDED}] or named
@@ -26,7 +26,7 @@ def read_show(name: str, members: Sequence[KnownMember], releases: Mapping[str, 
 
 
 def read_doctor(members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
-    """Return the advice for the first troubled rollout that has any, or else for hosts that fail to catch up."""
+    """Return the first recovery suggestion that `serfmp doctor` would print."""
     survey = Survey(ListRuns(wants_last_runs=True, history=History.OPEN), tagged_members(members))
     summaries = yield from status_queries.summarize_all(survey, History.OPEN)
     rejected = {node: reply.last_runs for node, reply in survey.replies.items()}

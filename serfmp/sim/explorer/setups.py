@@ -1,4 +1,4 @@
-"""What a history of the explorer consists of: a fleet, a deploy, the operator's next commands, and faults."""
+"""Defines a simulated deploy scenario: the fleet, the deploy, the operator's next commands, and the faults."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ BALANCER: Final = "l"
 
 
 class Release(StrEnum):
-    """How the new release behaves. A crashing release crashes only after its deploy has finished."""
+    """How the new release behaves. The `CRASHES_*` variants deploy successfully, and crash only afterward."""
 
     WORKS = "works"
     DOES_NOT_START = "does not start"
@@ -33,9 +33,9 @@ class Twist(StrEnum):
     ABORT = "abort"
     """The deploy pauses after one canary, and is then aborted."""
     LATE = "late"
-    """The last host is down during the deploy, and then catches up."""
+    """The last host is down during the deploy, and installs the release automatically when it returns."""
     UNDRAINED = "undrained"
-    """An earlier deploy failed on the first host, and the operator has undrained it."""
+    """An earlier deploy failed on the first host, and the operator put that host back into service."""
     STOPPED = "stopped"
     """The operator has stopped the application on the last host."""
     FIRST = "first deploy"
@@ -43,7 +43,7 @@ class Twist(StrEnum):
     AGAIN = "same release"
     """The deploy installs the good release again."""
     PATCH = "failed patch"
-    """A rollout of another name failed on the first host, and was aborted. That host is still drained."""
+    """An unrelated rollout, named `config`, failed on the first host and was aborted. That host is still drained."""
 
 
 class Cure(StrEnum):
@@ -53,9 +53,9 @@ class Cure(StrEnum):
     """The first remedy that the previous command suggested, or else a rollback."""
     ROLLBACK = "rollback"
     FIX = "fix"
-    """A deploy of another release, with -replace."""
+    """Deploy a fixed release, aborting the previous rollout (-replace)."""
     NEXT = "next deploy"
-    """A deploy of another release, without -replace."""
+    """Deploy a fixed release without aborting the previous rollout."""
     TYPO = "mistyped rollback"
     """A rollback to a mistyped release, whose handler fails."""
     TYPO_BREAKS = "mistyped rollback that does not start"
@@ -65,16 +65,16 @@ class Cure(StrEnum):
     SHOW = "follow -show"
     DOCTOR = "follow doctor"
     FIRST_OPTION = "first option"
-    """The operator takes the first option that a refused or stopped command offers, for as long as there is one."""
+    """Whenever a command fails, the operator follows its first suggestion."""
     SECOND_OPTION = "second option"
     LAST_OPTION = "last option"
 
 
 PLACES: Final = (Cure.COMMAND, Cure.SHOW, Cure.DOCTOR)
-"""Recovery strategies that keep following one source of advice: the command's output, `-show` or `doctor`."""
+"""Recovery strategies that follow the advice of `serfmp rollout`, `rollout -show` or `doctor`."""
 
 CHOICES: Final = {Cure.FIRST_OPTION: slice(1), Cure.SECOND_OPTION: slice(2), Cure.LAST_OPTION: slice(None)}
-"""Which suggested option each recovery strategy picks: the last one in its slice."""
+"""How each recovery strategy picks a suggested command: `suggestions[CHOICES[cure]][-1]`."""
 
 
 class Fault(StrEnum):
@@ -113,10 +113,10 @@ class Setup:
     """A deploy scenario before fault injection: fleet, flags, release and recovery commands."""
 
     fleet: str = "abl"
-    """The host names, one letter each. Commands run on the load balancer, `l`, or else on the first host."""
+    """The host names, one letter each. `l` is the load balancer."""
     registers: bool = False
     flags: str = "-service -drain"
-    """The flags of the deploy commands. -tag, -keep and -parallel are also supported."""
+    """The deploy command's flags: any of -service, -drain, -tag, -keep and -parallel."""
     release: Release = Release.WORKS
     twist: Twist = Twist.NONE
     cures: tuple[Cure, ...] = ()

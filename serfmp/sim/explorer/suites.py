@@ -1,4 +1,4 @@
-"""The setups of the explorer, the faults that are tried in each, and the search."""
+"""Lists the deploy scenarios to simulate, and searches them for faults that violate an invariant."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _HOST_FAULTS: Final = (
 
 _KEEP: Final = "-service -drain -keep"
 _BY_TAG: Final = "-tag -drain -keep"
-"""Rollout flags that select hosts by tag, and so include those whose crashed application has deregistered."""
+"""Rollout flags that select hosts by tag. Unlike -service, a tag still matches after an application deregisters."""
 
 _BOTH: Final = (False, True)
 
@@ -57,7 +57,7 @@ _MISTAKES: Final = (
     (Release.WORKS, Twist.PAUSE, (Cure.TYPO,)),
     (Release.SERVER_DOWN, Twist.AGAIN, ()),
 )
-"""How a deploy goes wrong, and what the operator does before following the advice."""
+"""Failure scenarios, as (release behavior, complication, mistyped rollbacks)."""
 
 SUITES: Final[Mapping[str, Suite]] = {
     # Each bad release with each remedy, and no other fault.
@@ -161,7 +161,7 @@ SUITES: Final[Mapping[str, Suite]] = {
 
 
 def explore(setup: Setup, faults: Sequence[Fault], depth: int, before: Sequence[Incident] = ()) -> Iterator[History]:
-    """Yield the runs of a scenario with up to `depth` faults. A run that breaks a rule is not extended."""
+    """Yield the runs of a scenario with up to `depth` faults. Failing runs get no further faults."""
     history = History(setup, before)
     # To retire an application, the operator of a configured service edits the configuration instead of draining it.
     is_comparable = not setup.registers and all(incident.fault is not Fault.RETIRE for incident in before)
