@@ -5,8 +5,8 @@ Control of the systemd unit and the server that runs tasks as root are here too.
 capability, not for a platform. A missing optimization is never an error: the function then does nothing, or returns a
 neutral value that its docstring names.
 
-An interface that differs much takes its functions from the module of the same name in `linux`, `posix` or `windows`.
-Where `linux` has no such module, as for `scripts`, Linux uses that of `posix`. Only `guard` does nothing on Linux.
+Highly platform-specific modules delegate to a module of the same name in `linux`, `posix` or `windows`. Linux falls
+back to the `posix` implementation, except for `guard`, which Linux does not need.
 
 * The agent's processes: `children`, `guard`, `signals`, `signal_mask`, `reload_signal`, `title`, `memory`, `bus`,
   `polling` and `descriptors`.

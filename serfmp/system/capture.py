@@ -18,13 +18,16 @@ from serfmp.system.process_tree import list_tree
 from serfmp.system.survivors import Survivors
 
 POLL_S: Final = 0.01
-"""Seconds between two checks of the command."""
+"""Polling interval in seconds while waiting for the command to exit."""
 
 GRACE_S: Final = 0.5
-"""Seconds between SIGTERM, which `sudo` passes on, and SIGKILL, which it cannot."""
+"""Seconds between sending SIGTERM and SIGKILL to a command that timed out.
+
+SIGTERM comes first because `sudo` cannot forward SIGKILL to its child.
+"""
 
 FLOOD_GRACE_S: Final = 0.05
-"""Like `GRACE_S`, for a command that has printed too much and may be filling the disk."""
+"""Seconds between SIGTERM and SIGKILL for a command that has printed too much and may be filling the disk."""
 
 
 class Captured(NamedTuple):
@@ -40,9 +43,10 @@ class Captured(NamedTuple):
 def capture(
     line: str, seconds: float, size_limit: int, directory: str = "", survivors: Survivors | None = None
 ) -> Captured:
-    """Run a command, then kill any processes that it left behind. Raise OSError.
+    """Run a command, then kill any processes that it left behind. Raise OSError if it cannot start.
 
-    `directory` holds the temporary output files. If the command exceeds a limit, `survivors` gets its processes.
+    On Windows, processes are killed only if the command itself is still running. `directory` holds the temporary output
+    files. If the command exceeds a limit, its processes are recorded in `survivors`.
     """
     deadline = time.monotonic() + seconds
     with (

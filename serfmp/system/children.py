@@ -1,14 +1,15 @@
-"""Starting the processes of an agent, learning of their exits, and killing them.
+"""Starts the agent's child processes, detects their exits, and kills them.
 
     start_fork(run) -> ChildProcess                        only if `CAN_FORK`
     start_interpreter(module, argument, descriptors) -> ChildProcess
     ChildProcess.pid, .poll() -> wait status or None, .signal(number)
-    renumbered() -> {number in the parent: own number}     in the child, once; other descriptors keep their numbers
-    close_all_except(descriptors)                          in the child
+    renumbered() -> {number in the parent: own number}     called by the child
+    close_all_except(descriptors)                          called by the child
 
-Descriptors are those of sockets, or from `serfmp.system.memory`. `os.waitstatus_to_exitcode` decodes a wait status on
-all systems. A parent calls `poll` at SIGCHLD and, because Windows lacks that, when a socket of the child has ended.
-`signal` accepts `KILL` and `ABORT` everywhere. It never reaches another process that got the same pid.
+An inherited descriptor may have a different number in the child. Call `renumbered` once to get the numbers that
+changed. Descriptors must be sockets, or come from `serfmp.system.memory`. `os.waitstatus_to_exitcode` decodes a wait
+status on all systems. A parent calls `poll` on SIGCHLD, and also when a child's socket closes, because Windows has no
+SIGCHLD. `signal` accepts `KILL` and `ABORT` everywhere. It never reaches another process that got the same pid.
 
 On Linux a child ties its life to its parent with `end_with`. Elsewhere the parent needs a `serfmp.system.guard.Guard`.
 """
@@ -61,7 +62,7 @@ renumbered: Final = _back_end.renumbered
 KILL: Final = _back_end.KILL
 
 KILLED_CODES: Final = _back_end.KILLED_CODES
-"""Exit codes of a process that another one has killed."""
+"""The exit codes of a process that was forcibly killed, as by SIGKILL."""
 
 REFUSAL: Final = _back_end.REFUSAL
 """Why no agent can run with this interpreter; empty if one can."""
@@ -70,10 +71,10 @@ CAN_FORK: Final = BACK_END == "linux"
 """Whether child processes may be forked. Only on Linux: macOS libraries may crash in a forked process."""
 
 ABORT: Final = signal.SIGABRT
-"""Terminates a child after faulthandler has dumped its stack. Windows shows no stack."""
+"""The signal that makes a child dump its stack (except on Windows) and exit."""
 
 _SIGACTION_SIZE: Final = 256
-"""Bytes reserved for a `struct sigaction`, which has 152 on 64-bit Linux."""
+"""Bytes reserved for a `struct sigaction`, which takes 152 bytes on 64-bit Linux."""
 
 _PACKAGE_PARENT: Final = str(Path(__file__).absolute().parents[2])
 
@@ -88,10 +89,10 @@ sys.exit(importlib.import_module(sys.argv[2]).run(int(sys.argv[3])))
 
 
 def interpreter_command(module: str, argument: int, interpreter: str = "") -> list[str]:
-    """Return the command that calls `run(argument)` of our `module`. Further words are in `sys.argv[4:]`.
+    """Return the command that calls `module.run(argument)`. Appended arguments appear in `sys.argv[4:]`.
 
-    The interpreter imports nothing from the working directory, and ignores the same variables as this one. Its
-    environment must include `interpreter_variables`. An empty `interpreter` means that of this process.
+    The interpreter imports nothing from the working directory, and inherits this process's `-E` and `-s` flags. Its
+    environment must include `interpreter_variables`. `interpreter` defaults to the running Python.
     """
     flags = {"-P": True, "-E": sys.flags.ignore_environment, "-s": sys.flags.no_user_site}
     options = [flag for flag, is_set in flags.items() if is_set]
@@ -104,7 +105,7 @@ def interpreter_variables(interpreter: str = "") -> Mapping[str, str]:
 
 
 def start_interpreter(module: str, argument: int, descriptors: Collection[int]) -> ChildProcess:
-    """Start `interpreter_command` with these descriptors, and with all signals blocked. Raise OSError."""
+    """Start `interpreter_command` with these descriptors, and with all signals blocked. Raise OSError on failure."""
     return _back_end.start_program(interpreter_command(module, argument), descriptors)
 
 
@@ -136,7 +137,7 @@ def signal_name(number: int) -> str:
 
 
 def call_in_fork(produce: Callable[[], bytes]) -> tuple[int, int]:
-    """Call a function in a forked child. Return the pid, and a pipe with the function's result. Raise OSError."""
+    """Call `produce` in a forked child. Return the pid and a pipe carrying the result. Raise OSError on failure."""
     reader, writer = os.pipe()
 
     def run() -> int:

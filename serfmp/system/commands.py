@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Final
 
 IS_SH: Final = sys.platform != "win32"
-"""Whether the shell is that of POSIX, and scripts name their interpreter with `#!`."""
+"""Whether the system has a POSIX shell and supports `#!` lines."""
 
 if sys.platform == "win32":
     from serfmp.system.windows.commands import (
@@ -56,9 +56,10 @@ __all__ = [
 
 
 def require_places(command: str | Sequence[str], path: bytes, directory: str) -> None:
-    """Raise OSError if the working directory, or the program of an argument list, is unusable. May block.
+    """Raise OSError, with the offending path, if a command's working directory or program is unusable.
 
-    The error includes the name. On Windows this checks nothing, because starting the command raises these errors.
+    The program is checked only if `command` is a list rather than a shell string. May block. Does nothing on Windows,
+    where starting the command raises these errors.
     """
     if IS_SH and directory and not os.path.isdir(directory):  # noqa: PTH112  Path.is_dir may raise
         raise OSError(errno.ENOENT, os.strerror(errno.ENOENT), directory)

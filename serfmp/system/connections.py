@@ -1,6 +1,6 @@
 """Handles behavior of macOS and Windows that delays or blocks connections.
 
-This is apart from `sockets` because every command imports it.
+Every CLI command imports this module, so it is kept separate from the larger `sockets`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def prepare_to_connect(descriptor: int, address: str) -> None:
 
 
 def network_error_text(error: OSError) -> str:
-    """Return why connecting or sending has failed. macOS reports a missing permission as a missing route."""
+    """Describe a network error. On macOS, add that "no route to host" may mean a missing permission."""
     text = system_error_text(error)
     if RESTRICTS_LOCAL_NETWORK and error.errno == errno.EHOSTUNREACH:
         return f"{text} (or this program lacks the macOS Local Network permission)"

@@ -1,4 +1,4 @@
-"""The limit of open files of this process. Windows has none for sockets."""
+"""Manages this process's open file limit. Windows has no such limit for sockets."""
 
 from __future__ import annotations
 

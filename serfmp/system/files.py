@@ -1,11 +1,11 @@
-"""The calls for files that differ between systems: paths, owners, attributes, locks, and the usual directories.
+"""Platform-specific file operations: paths, owners, attributes, locks, and the usual directories.
 
 `serfmp.system.paths` builds on them. File operations may raise OSError. Descriptors are binary, and
 programs do not inherit them.
 
 A file is named by a `Directory` and a name, which the functions of `os` take as `dir_fd` and path. On Windows the
-directory is None, and the name is the whole path. Windows has neither owners nor modes: each file shows the user 0,
-which `own_user` returns too, and `set_rights` only copies the access list.
+directory is None, and the name is the whole path. Windows has neither owners nor modes: every file reports uid 0, which
+`own_user` returns too, and `set_rights` only copies the access list.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ SOCKET_PATH_LIMIT: Final = 107 if BACK_END == "linux" else 103
 """Maximum length of the path of a unix socket in bytes (`sun_path` without its terminator)."""
 
 NONBLOCK: Final[int] = getattr(os, "O_NONBLOCK", 0)
-"""The flag that opens a pipe without waiting for its other end, if the system has it."""
+"""`O_NONBLOCK`, for opening a pipe without waiting for its other end; 0 where unsupported."""
 
 containing_directory: Final = _back_end.containing_directory
 find_group: Final = _back_end.find_group

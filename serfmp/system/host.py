@@ -34,7 +34,7 @@ CAN_TRIM_HEAP: Final = BACK_END == "linux"
 """Whether `trim_heap` may be able to return free heap memory to the operating system."""
 
 PRESSURE_FILES: Final = ("/sys/fs/cgroup/cpu.pressure", "/proc/pressure/cpu") if _HAS_PROCFS else ()
-"""Files with the CPU pressure (PSI): of the cgroup of a container, and of the host."""
+"""The files that report CPU pressure (PSI) for the container and the host."""
 
 RECEIVE_BUFFER_FILE: Final = "/proc/sys/net/core/rmem_max" if _HAS_PROCFS else ""
 """File with the maximum size of a socket's receive buffer, in bytes; empty if the system has none."""
@@ -117,7 +117,7 @@ def _ask_psutil(pid: int, read: Callable[[psutil.Process], T]) -> T | None:
 
 
 def read_stat(pid: int) -> dict[int, bytes]:
-    """Return the fields of /proc/PID/stat after the name, by their numbers in proc(5). Raise OSError.
+    """Return fields 3 onward of /proc/PID/stat, numbered as in proc(5). Raise OSError if the file is unreadable.
 
     The pid 0 means this process.
     """
@@ -126,7 +126,7 @@ def read_stat(pid: int) -> dict[int, bytes]:
 
 
 def read_state(pid: int) -> str:
-    """Return the state of a process as a letter, as `ps` shows it; empty if it does not exist.
+    """Return the state of a process as a letter, as `ps` shows it; empty if it is gone or hidden.
 
     macOS and Windows show a sleeping process as `R`, too.
     """
@@ -150,7 +150,7 @@ def read_start(pid: int) -> float | None:
 
 
 def read_age(pid: int) -> float | None:
-    """Return the seconds since the start of a process, or None if the system does not show them."""
+    """Return a process's age in seconds, or None if unavailable."""
     if not _HAS_PROCFS:
         return _ask_psutil(pid, lambda process: max(0.0, time.time() - process.create_time()))
     try:
@@ -192,9 +192,9 @@ def read_cpu_times(pid: int) -> tuple[float, float]:
 
 
 def read_pss(pid: int) -> int | None:
-    """Return the bytes of memory of a process, or None if the system does not show them.
+    """Return a process's memory use in bytes, or None if unavailable.
 
-    Shared pages count in proportion on Linux, and in full elsewhere.
+    Linux divides shared pages among the processes that share them (PSS). Other systems report RSS.
     """
     if not _HAS_PROCFS:
         return _ask_psutil(pid, lambda process: process.memory_info().rss)
@@ -219,7 +219,10 @@ def hard_limit(kind: Limit) -> int | None:
 
 
 def allow_cpu_seconds(seconds: int) -> None:
-    """Set the CPU limit so that this process gets SIGXCPU after `seconds` more CPU time, plus up to one second."""
+    """Set the CPU limit so that this process gets SIGXCPU after `seconds` more CPU time, plus up to one second.
+
+    The hard limit still applies. Does nothing on Windows.
+    """
     if sys.platform != "win32":
         hard = resource.getrlimit(resource.RLIMIT_CPU)[1]
         soft = int(time.process_time()) + 1 + seconds
@@ -241,7 +244,10 @@ def usable_cpus() -> int:
 
 
 def add_nice(increment: int) -> int:
-    """Add `increment` to this process's nice value, if permitted. Return the actual change."""
+    """Add `increment` to this process's nice value, if permitted. Return the actual change.
+
+    On Windows, only a negative `increment` has an effect, and the result is always 0.
+    """
     if sys.platform == "win32":
         # A process below the normal priority would hardly run on a busy host, so the priority is only ever raised.
         if increment < 0:

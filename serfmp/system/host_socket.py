@@ -1,4 +1,4 @@
-"""The capabilities of the channel between a Python handler process and its worker."""
+"""Tells whether Python handler processes talk to their worker over a socket or, as on Windows, a pipe."""
 
 import sys
 from typing import Final

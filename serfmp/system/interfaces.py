@@ -25,8 +25,10 @@ __all__ = ["interface_index"]
 _IS_LINUX: Final = BACK_END == "linux"
 
 CAN_BIND_GROUP: Final = _IS_LINUX
-"""Whether a socket that is bound to a multicast group can send. Windows refuses to bind it, and macOS would use the
-group as the source."""
+"""Whether a socket can be bound to a multicast address and still send packets.
+
+Windows rejects such a bind, and macOS would use the multicast address as the packets' source address.
+"""
 
 _ROUTE_UP: Final = 0x1
 _ROUTE_REJECTS: Final = 0x200
@@ -35,17 +37,17 @@ _IP_MULTICAST_ALL: Final = 49
 _DONT_FRAGMENT: Final = {"linux": (10, 2), "darwin": (28, 1), "win32": (14, 1)}
 """The socket option and value that forbid IPv4 fragmentation, by platform.
 
-They are `IP_MTU_DISCOVER` with `IP_PMTUDISC_DO`, `IP_DONTFRAG`, and `IP_DONTFRAGMENT`.
+Linux uses `IP_MTU_DISCOVER=IP_PMTUDISC_DO`, macOS `IP_DONTFRAG`, and Windows `IP_DONTFRAGMENT`.
 """
 
 _ELSEWHERE: Final = {4: (socket.AF_INET, "203.0.113.1"), 6: (socket.AF_INET6, "2001:db8::1")}
-"""Reserved example addresses (RFC 5737, RFC 3849), used to look up the default route, since no other covers them."""
+"""Reserved example addresses (RFC 5737, RFC 3849), which should match only the default route."""
 
 
 def default_route_metrics(version: int, limit: int) -> dict[str, int]:
     """Return the interfaces of the default routes for IPv4 or IPv6, with their metrics. Read at most `limit` routes.
 
-    Except on Linux, return only the interface that is in use, with 0.
+    Outside Linux, only the active default interface is returned, with metric 0.
     """
     if not _IS_LINUX:
         return dict.fromkeys(_find_default_interfaces(version), 0)
@@ -64,7 +66,7 @@ def default_route_metrics(version: int, limit: int) -> dict[str, int]:
 
 
 def _find_default_interfaces(version: int) -> list[str]:
-    """Return the interfaces that have the source address of the default route. Connecting UDP sends nothing."""
+    """Return the interfaces that have the default route's source address, without sending any packets."""
     import psutil
 
     family, target = _ELSEWHERE[version]
@@ -84,14 +86,14 @@ def forbid_fragments(sock: socket.socket) -> None:
 
 
 def share_port(sock: socket.socket) -> None:
-    """Let a UDP socket bind a port on which other programs receive multicast. Raise OSError."""
+    """Let a UDP socket bind a port on which other programs receive multicast. Raise OSError on failure."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if sys.platform != "win32" and not _IS_LINUX:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
 
 def join_group(sock: socket.socket, group: str, index: int, ipv4_address: bytes) -> None:
-    """Receive a multicast group on the interface with this index and address. Raise OSError.
+    """Join a multicast group on the interface with this index and address. Raise OSError on failure.
 
     With index 0 and an empty address, the routing table selects the interface. For IPv4, only Linux takes an index.
     """
@@ -108,7 +110,7 @@ def join_group(sock: socket.socket, group: str, index: int, ipv4_address: bytes)
 
 
 def set_multicast_interface(sock: socket.socket, index: int, ipv4_address: bytes) -> None:
-    """Send multicast through an interface, given as for `join_group`. Raise OSError."""
+    """Select the interface for outgoing multicast (see `join_group`). Raise OSError on failure."""
     if sock.family == socket.AF_INET6:
         if index:  # macOS refuses 0
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, index)

@@ -1,4 +1,4 @@
-"""TCP keepalive: probes on an idle connection, which the other kernel answers however busy its program is.
+"""Configures TCP keepalive probes. The peer's kernel answers them even when the application is busy.
 
 They keep firewalls and NAT gateways from forgetting the connection, and reveal that the other host has vanished.
 """
@@ -17,7 +17,7 @@ _STRICT: Final = {"TCP_KEEPIDLE": 5, "TCP_KEEPALIVE": 5, "TCP_KEEPINTVL": 2, "TC
 
 
 def keep_alive(connection: _socket.socket, options: dict[str, int] = _TOLERANT) -> None:
-    """Enable TCP keepalive. The default options tolerate a short network outage. Raise OSError."""
+    """Enable TCP keepalive. The default options tolerate a short network outage. Raise OSError on failure."""
     connection.setsockopt(_socket.SOL_SOCKET, _socket.SO_KEEPALIVE, 1)
     for name, value in options.items():
         if hasattr(_socket, name):

@@ -38,7 +38,7 @@ def release(mapping: mmap.mmap, start: int, size: int) -> None:
 
 @contextmanager
 def readable_path(name: str, data: bytes) -> Iterator[str]:
-    """Yield a path from which this process can read `data`, and no other user can. Raise OSError."""
+    """Yield a temporary path from which this process, but no other user, can read `data`. Raise OSError on failure."""
     if BACK_END == "linux":
         descriptor = create(name, len(data))
         try:

@@ -1,9 +1,10 @@
 """Kills the scripts of a dead worker before the next worker starts.
 
-- Linux: worker and supervisor are subreapers. So the children of a dead worker become children of the supervisor, and
-  those in the agent's session are scripts.
-- POSIX: the worker leads a session, by which its scripts are found among all processes. The kernel does not use the
-  worker's pid again while that session has a process. A list of the scripts would lack one that was just started.
+- Linux: worker and supervisor are subreapers. The supervisor therefore adopts a dead worker's children, and kills the
+  ones that are still in the agent's session.
+- POSIX: each worker is a session leader, so its scripts are the processes with that session ID. The kernel does not use
+  the worker's pid again while that session has a process. Recording script pids instead would miss a script started
+  just before the crash.
 - Windows: the job objects of scripts kill their processes when the worker's handles are closed.
 
 A daemon that a handler has started has a session of its own, and keeps running.
@@ -28,7 +29,7 @@ if sys.platform == "win32":
         """Do nothing: Windows needs no setup to find orphaned scripts, because job objects kill them."""
 
     def end_orphans(_known: Collection[int], _worker: int, /) -> int:
-        """Return 0 scripts killed: on Windows, job objects already kill a dead worker's scripts."""
+        """Do nothing and return 0: on Windows, job objects already kill a dead worker's scripts."""
         return 0
 
     def reap_orphans(_known: Collection[int], /) -> None:

@@ -30,7 +30,7 @@ else:
 __all__ = ["Output"]
 
 NEEDS_SYSLOG_CALL: Final = BACK_END == "posix"
-"""Whether the log of the system is reached by `call_syslog`. The daemon of macOS 12 and later reads no socket."""
+"""Whether syslog must be written through `call_syslog`. Since macOS 12, the syslog daemon reads no socket."""
 
 
 def call_syslog(identity: str, priority: int, text: str) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def is_own_host(host: str) -> bool:
-    """Return whether `host` is a local address, a name for one in `/etc/hosts`, or this machine's host name."""
+    """Return whether `host` refers to this machine, judging by its IP addresses, `/etc/hosts` and its host name."""
     import psutil
 
     entries = [entry for found in psutil.net_if_addrs().values() for entry in found]

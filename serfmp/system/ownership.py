@@ -11,10 +11,10 @@ LINKS_FOLLOWED: Final = 40
 
 
 def find_changeable(path: Path) -> Path | None:
-    """Return the first file or directory on the way to `path` that a user other than root can change. Raise OSError.
+    """Return the first component of `path` that a non-root user can modify, if any.
 
-    It follows links as the kernel does, and judges each directory that it passes: the owner of a directory can replace
-    everything below it, including a link. A link's own owner and mode give no rights.
+    Symlinks are followed, and every directory traversed is checked, because its owner can replace everything below it.
+    A symlink's own owner and mode are irrelevant. Raise OSError if the path cannot be resolved.
     """
     place, links = Path("/"), 0
     ahead = list(path.absolute().parts)

@@ -1,7 +1,7 @@
 """Opens and replaces files at paths from the configuration, so that other users of the host cannot misuse the agent.
 
-An agent may run as root, and its files may lie where another user can write. A link that this user makes there would
-lead the agent to any file of the host. So links are followed only if root or the agent's own user made them.
+An agent running as root may keep files in a directory that other users can write to. They could plant a symlink to any
+file on the host. So links are followed only if root or the agent's own user made them.
 
 Windows has no such protection: there, the access list of a directory decides who may change its files.
 """
@@ -40,7 +40,7 @@ PRIVATE_MODE: Final = 0o600
 _REFUSALS: Final = frozenset(
     {errno.EACCES, errno.EBUSY, errno.EINVAL, errno.ENOTSUP, errno.EPERM, errno.EROFS, errno.EXDEV}
 )
-"""Errors after which another way to write a file may work. EINVAL: a user namespace does not know the owner."""
+"""Errors that make `replace_file` try its next fallback. EINVAL means a user namespace cannot map the file's owner."""
 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108  used like /tmp
 
@@ -79,7 +79,10 @@ def advise_on_directory(path: str, flag: str) -> str:
 
 
 def describe_pod_volumes(*paths: str) -> list[str]:
-    """Return a log line for each directory on these paths that the agent accepts only because it runs in a pod."""
+    """Return a warning for each directory along `paths` that other users can write to.
+
+    The agent tolerates such directories only in a Kubernetes pod. Elsewhere, return [].
+    """
     if not is_in_pod():
         return []
     directories = {name: status for path in paths if path for name, status in _stat_directories(path).items()}
@@ -92,7 +95,7 @@ def describe_pod_volumes(*paths: str) -> list[str]:
 
 
 def _stat_directories(path: str) -> dict[Path, os.stat_result]:
-    """Return the existing directories on a path and on the path that it links to, by their resolved names."""
+    """Stat each existing directory along `path` and along its symlink target. Key the results by resolved path."""
     found = {}
     for end in (Path(path).absolute(), Path(os.path.realpath(path))):
         for directory in (*reversed(end.parents), end):
@@ -138,12 +141,13 @@ def replace_file(
     These methods are tried in order:
 
     1. A new file is renamed over the old one, which is atomic.
-    2. The file is written in place: it is a bind mount, its directory is protected, or a new file cannot get its owner
-       or its attributes. On Windows also if a process has it open.
+    2. The file is written in place. This is needed if it is a bind mount, its directory is protected, or a new file
+       cannot get its owner or its attributes. On Windows also if a process has it open.
     3. If the old file is not writable, a new file owned by this user is renamed over it.
 
-    Only one process may replace a file at a time. Raise OSError, also for a device, a pipe or a link of another user.
-    The file is then unchanged, unless only the last sync failed.
+    Only one process may replace a file at a time. Raise OSError if writing fails, or if `path` is a device, a pipe or
+    another user's link. The file is then unchanged, unless only the last sync failed or a write in place could not be
+    undone.
     """
     with containing_directory(path) as (directory, name):
         old = _regular_file(directory, name)
@@ -173,16 +177,16 @@ def replace_file(
 
 
 def exchange_file(path: str, content: bytes, *, make_mode: int | None = None) -> None:
-    """Atomically replace a file with one of mode 0600, and sync both it and its directory. Raise OSError.
+    """Replace a file atomically and durably, with mode 0600. Raise OSError on failure.
 
-    Unlike `replace_file`, it never writes in place. `make_mode` creates missing directories.
+    Unlike `replace_file`, this never writes in place. `make_mode` creates missing directories.
     """
     with containing_directory(path, make_mode=make_mode) as (directory, name):
         os.close(_exchange(directory, name, content, lambda _descriptor: None))
 
 
 def is_own_file(directory: Directory, name: str) -> bool:
-    """Return whether a name is a regular file of root or of the agent's user. Raise OSError."""
+    """Return whether `name` is a regular file owned by root or this user. Raise OSError if `stat` fails."""
     status = os.stat(name, dir_fd=directory, follow_symlinks=False)
     return stat.S_ISREG(status.st_mode) and files.is_own(status.st_uid)
 
@@ -199,7 +203,7 @@ class _Rights(NamedTuple):
 
 
 def _regular_file(directory: Directory, name: str) -> os.stat_result | None:
-    """Return the status of a file, or None if there is none. Raise OSError if it is no regular file."""
+    """Stat a file, returning None if it is missing. Raise OSError if it is not a regular file."""
     try:
         return _require_regular(os.stat(name, dir_fd=directory, follow_symlinks=False))
     except FileNotFoundError:
@@ -219,7 +223,7 @@ def _is_refusal(error: OSError) -> bool:
 
 
 def _exchange(directory: Directory, name: str, content: bytes, set_rights: Callable[[int], None]) -> int:
-    """Write a new file beside the old one, and rename it. Return its descriptor."""
+    """Write a temporary file, rename it to `name`, and return the open descriptor."""
     parent, stem = os.path.split(name)
     while len(os.fsencode(stem)) > _STEM_LIMIT:  # macOS refuses a part of a character
         stem = stem[:-1]
@@ -282,7 +286,7 @@ def _restore(descriptor: int, beginning: bytes, old: os.stat_result) -> None:
 
 
 def write_at(descriptor: int, data: bytes, offset: int) -> None:
-    """Write all of `data` at an offset of a file. Raise OSError."""
+    """Write all of `data` at `offset`. Raise OSError on failure."""
     os.lseek(descriptor, offset, os.SEEK_SET)
     left = memoryview(data)
     while left:
@@ -290,7 +294,7 @@ def write_at(descriptor: int, data: bytes, offset: int) -> None:
 
 
 def _inherit(directory: Directory, name: str, rights: _Rights, descriptor: int) -> None:
-    """Give a new file these rights, and the extended attributes of the file that it replaces."""
+    """Give a replacement file these permissions and the old file's extended attributes."""
     old = files.open_at(directory, name, os.O_RDONLY | files.NONBLOCK)
     try:
         files.set_rights(descriptor, *rights, like=old)
@@ -299,7 +303,10 @@ def _inherit(directory: Directory, name: str, rights: _Rights, descriptor: int) 
 
 
 def _take_over(directory: Directory, name: str, kept: _Rights, required: _Rights, descriptor: int) -> None:
-    """Copy the old file's group and attributes to its replacement. If denied, set only the `required` rights."""
+    """Give a replacement file the old file's group, mode and extended attributes, but not its owner.
+
+    If the system refuses, apply only the permissions in `required`.
+    """
     try:
         _inherit(directory, name, kept._replace(uid=required.uid), descriptor)
     except OSError as error:

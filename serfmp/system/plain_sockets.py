@@ -1,4 +1,4 @@
-"""The sockets of macOS and Windows, which have neither arrival times nor a queue of ICMP errors."""
+"""Socket helpers for macOS and Windows, without packet timestamps or ICMP error queues."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ def stamp_packets(sock: socket.socket) -> None:
 
 
 def receive_packet(sock: socket.socket, size: int) -> tuple[bytes, tuple[str, int], float | None]:
-    """Return a packet, its source and None. Raise OSError.
+    """Receive a packet and return `(data, source, None)`, with no arrival time. Raise OSError on failure.
 
-    After an ICMP error about a sent packet, Windows fails a call without naming that packet. Such errors are skipped.
+    Windows reports ICMP errors for earlier sends as receive errors. These are skipped, because they do not identify the
+    packet.
     """
     for _ in range(STALE_ERRORS):
         try:
@@ -41,7 +42,7 @@ def queue_icmp_errors(sock: socket.socket, *, is_on: bool) -> None:
 
 
 def take_error(sock: socket.socket) -> tuple[bool, str, int] | None:
-    """Return None: these systems have no error queue."""
+    """Return None: only Linux has socket error queues."""
     del sock
     return None
 
@@ -56,6 +57,6 @@ def peer_credentials(sock: socket.socket) -> tuple[int, int, int] | None:
 
 
 def is_half_full(sock: socket.socket) -> bool:
-    """Return False: the use of the send buffer is unknown."""
+    """Return False: the send buffer's fill level is unknown."""
     del sock
     return False

@@ -4,9 +4,10 @@
 turn in the next calls. Callers can rely on this, on all systems:
 
 * A descriptor is reported for as long as it is ready. On Windows it must be a socket.
-* EOF is reported as READ. A connection that has failed has one of the wanted events or ERROR, and the next
-  call on it raises the error.
-* ERROR is a hint. Only Linux reports it for a descriptor without wanted events, and for a socket pair that has ended.
+* EOF is reported as READ. A failed connection is reported with a requested event or ERROR, and the next call on it
+  raises the error.
+* ERROR is a hint. Only Linux reports it for a descriptor without requested events, and for a socket pair whose peer has
+  closed.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ __all__ = ["ERROR", "READ", "WRITE", "Poller", "Waker"]
 
 
 class Waker:
-    """A descriptor that is readable from a call of `wake` until the next call of `clear`."""
+    """A descriptor for waking an event loop: `wake` makes it readable, and `clear` resets it."""
 
     def __init__(self) -> None:
         self._reader, self._writer = socket_pair()
@@ -60,6 +61,6 @@ class Waker:
             self._writer.send(b"\0")
 
     def clear(self) -> None:
-        """Reset the descriptor to not readable. It stays readable if thousands of `wake` calls are pending."""
+        """Consume up to 4096 pending `wake` calls. The descriptor stops being readable once all are consumed."""
         with suppress(BlockingIOError):
             self._reader.recv(4096)

@@ -1,7 +1,6 @@
 """Lists the children of a process.
 
-Linux has a list for each thread, so the other processes of the host cost nothing. Elsewhere, and on a kernel that was
-built without these lists, all processes are examined.
+Linux lists each thread's children in /proc, which is fast. Systems without these lists require a scan of all processes.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """Finds the subprocesses that one call of a Python handler started, among all those of its handler process (host).
 
-Most are in the host's process group, so only the time of their start separates them. A subprocess is attributed by the
-start time of its oldest ancestor: the children of a server that an earlier call has started belong to that call.
+Most subprocesses share the host's process group, so they are told apart by start time. Descendants belong to the same
+call as their parent. For example, if an earlier call started a server, the server's new children still belong to that
+earlier call.
 
-Windows has no signal that asks a program to end. There `terminate_host` ends the whole job, and no program is listed.
+Windows has no signal that asks a program to end. There, `terminate_host` kills the handler process with all its
+subprocesses, and `list_programs` returns an empty list.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ class Program(NamedTuple):
 
     pid: int
     origin: Moment
-    """The start time of the program's oldest ancestor below the handler process."""
+    """The start time of this process's oldest ancestor below the handler process (possibly itself)."""
     group: int
 
 
@@ -44,7 +46,7 @@ class _Process(NamedTuple):
 
 
 class StartClock:
-    """The clock by which the system records the starts of processes. It keeps one descriptor open."""
+    """Reads the clock that the operating system uses for process start times. On Linux, it keeps a file open."""
 
     def __init__(self) -> None:
         self._loads = -1
@@ -65,7 +67,10 @@ class StartClock:
 
 
 def to_moment(reading: Reading) -> Moment:
-    """Convert a clock reading to a cutoff: a program started after the reading exactly if its `origin` is greater."""
+    """Convert a clock reading to a value that can be compared with process start times (`Program.origin`).
+
+    Processes started after the reading compare greater.
+    """
     seconds, loads = reading
     last_pid = loads.rpartition(b" ")[2].strip()
     if sys.platform == "linux" and BACK_END == "linux":
@@ -97,7 +102,8 @@ else:
     def list_programs(host: Group, known: Iterable[Program] = (), /) -> list[Program]:
         """Return the processes in the process groups of a handler process and its children, and their descendants.
 
-        The groups of programs that were `known` earlier count, too: their parents may have exited since.
+        The handler process itself is left out. The groups of programs that were `known` earlier count, too: their
+        parents may have exited since.
         """
         groups = {host.pid, *(program.group for program in known)}
         with suppress(OSError):

@@ -1,4 +1,4 @@
-"""SIGHUP, with which a command makes an agent reload. Windows does not have it."""
+"""Blocks and sends SIGHUP, the agent's reload signal. Does nothing on Windows."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def hold(*, with_others: bool = False) -> None:
 
 
 def release() -> None:
-    """Unblock SIGHUP, and SIGCHLD, which a parent may have blocked."""
+    """Unblock SIGHUP. Also unblock SIGCHLD, in case the parent process blocked it."""
     if sys.platform != "win32":
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP, signal.SIGCHLD})
 
 
 def send(pid: int, user: int) -> bool:
-    """Send SIGHUP to a process if it runs as `user`. Return whether the signal was sent. Raise OSError."""
+    """Send SIGHUP to a process if it runs as `user`. Return whether the signal was sent. Raise OSError on failure."""
     if sys.platform == "win32":
         return False
     import psutil

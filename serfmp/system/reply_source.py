@@ -1,8 +1,8 @@
 """Lets a UDP socket that is bound to all addresses reply from the address that a packet was sent to.
 
 The kernel reports that address as ancillary data, and takes the source of a reply in the same form: `IP_PKTINFO` in
-ip(7), `IPV6_PKTINFO` in ipv6(7). An IPv6 socket also reports IPv4 addresses, mapped. Only Linux does all that:
-elsewhere, the routes choose the source.
+ip(7), `IPV6_PKTINFO` in ipv6(7). IPv6 sockets report IPv4 destinations as `::ffff:a.b.c.d`. This works only on Linux;
+elsewhere, the routing table selects the source address.
 """
 
 from __future__ import annotations
@@ -37,7 +37,11 @@ def enable(sock: socket.socket) -> bool:
 
 
 def receive(sock: socket.socket, size: int) -> tuple[bytes, tuple[str, int], Ancillary]:
-    """Return a packet, its source and its destination. `enable` must have succeeded. Raise OSError."""
+    """Receive a packet and return `(data, source, destination)`.
+
+    `destination` is the kernel's raw ancillary data; pass it to `reply`. Requires a successful `enable`. Raise OSError
+    on failure.
+    """
     if sys.platform == "win32":
         raise NotImplementedError
     packet, destination, _flags, source = sock.recvmsg(size, _SPACE)
@@ -45,7 +49,7 @@ def receive(sock: socket.socket, size: int) -> tuple[bytes, tuple[str, int], Anc
 
 
 def reply(sock: socket.socket, packet: bytes, target: tuple[str, int], asked: Ancillary) -> None:
-    """Reply from the local address at which the request arrived (`asked`, from `receive`). Raise OSError."""
+    """Reply from the local address at which the request arrived (`asked`, from `receive`). Raise OSError on failure."""
     if sys.platform == "win32":
         raise NotImplementedError
     # The interface is cleared, so that the routing table chooses it.

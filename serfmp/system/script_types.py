@@ -13,8 +13,11 @@ READ_SIZE: Final = 64 * 1024
 """Maximum number of bytes read from or written to a script per loop iteration."""
 
 OUTPUT_WAIT: Final = 0.5
-"""Maximum seconds for which the output of a script or task is read after its exit, while other processes keep it open.
-After `exec > >(tee LOG)`, the output passes through such a process. A daemon may keep it open indefinitely."""
+"""Maximum seconds to keep reading output after a script or task has exited.
+
+Background processes can hold the pipe open. In `exec > >(tee LOG)`, `tee` needs a moment to finish, but a daemon may
+never close the pipe.
+"""
 
 KILLED: Final = -9
 """Exit code of a killed process: `-SIGKILL`, written as a number because Windows lacks that signal."""
@@ -39,7 +42,7 @@ class ResourceLimits(Protocol):
 
     @property
     def cpu_seconds(self) -> int:
-        """Seconds of processor time."""
+        """Maximum CPU time in seconds."""
 
     @property
     def open_files(self) -> int:
@@ -47,7 +50,7 @@ class ResourceLimits(Protocol):
 
 
 class Tail:
-    """The last `limit` bytes of an output."""
+    """A buffer that keeps only the last `limit` bytes that a script has printed."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit

@@ -1,14 +1,14 @@
 """Runs users' commands. Only `Group.wait` waits for a command to exit.
 
-A command and all processes that it starts are a `Group`: a process group with the groups below it, or a job object on
-Windows. Exit codes are those of `subprocess`: -N means that signal N killed the process.
+A command and all processes that it starts are a `Group`: a process group and its descendants' groups, or a job object
+on Windows. Exit codes are those of `subprocess`: -N means that signal N killed the process.
 
     spawner = Spawner(watch_exits(loop, on_exits))
     group = spawner.spawn(command, environment, (stdin, stdout, stderr))
     take_exit({group.pid: group})       # in `on_exits`, until it returns None
 
 The descriptors of a command are the `script_end` of an `Input` or an `Output`, or come from `open_channel`. The caller
-closes them after the start. Environments consist of bytes, on Windows in UTF-8.
+closes them after the start. Environment variables are bytes, which must be UTF-8 on Windows.
 
 `LIMITS` has the resource limits that this system can set. `serfmp.system.commands` knows the syntax of commands, and
 `serfmp.system.orphans` ends the scripts of a process that has died.

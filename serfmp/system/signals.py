@@ -1,6 +1,6 @@
-"""Signals as requests to the supervisor. Its children ignore them.
+"""Translates signals into supervisor actions, such as leave or reload. Child processes ignore these signals.
 
-On Windows, Ctrl-C, Ctrl-Break and the closing of the console request a leave, and no other request arrives.
+Windows supports only leaving, triggered by Ctrl-C, Ctrl-Break or closing the console.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ from collections.abc import Callable
 
 
 class Intent(Enum):
-    """The action that a signal requests. The configuration can turn `LEAVE` into a stop, and `STOP` into a leave."""
+    """The action that a signal requests. By default, `LEAVE` leaves the cluster gracefully, while `STOP` just exits.
+
+    The configuration can make either behave like the other.
+    """
 
     LEAVE = auto()
     STOP = auto()
@@ -59,7 +62,7 @@ class Receiver:
         return self._reader.fileno()
 
     def read(self) -> None:
-        """Call `on_request(request)` for each signal that has arrived, in order."""
+        """Call `on_request(request)` for each received signal that requests an action, in order."""
         try:
             numbers = self._reader.recv(4096)
         except BlockingIOError:
@@ -81,7 +84,10 @@ def note_endings() -> list[int]:
 
 
 def leave_to_supervisor() -> None:
-    """In a child: ignore the signals that terminals and `systemctl kill` send to all processes, and unblock all."""
+    """Make a child process ignore the signals meant for the supervisor, such as SIGINT, and clear its signal mask.
+
+    Terminals and `systemctl kill` send these signals to all of the agent's processes.
+    """
     signal.set_wakeup_fd(-1)
     for number, request in _REQUESTS.items():
         signal.signal(number, signal.SIG_DFL if request is Intent.COLLECT else _ignore)
@@ -92,4 +98,7 @@ def leave_to_supervisor() -> None:
 
 
 def _ignore(_number: int, _frame: object) -> None:
-    """Handle a signal as a no-op. Unlike `SIG_IGN`, this lets it reach `Receiver`, and scripts do not ignore it."""
+    """Handle a signal by doing nothing.
+
+    `SIG_IGN` is unsuitable: the signal would never reach `Receiver`, and scripts would inherit the setting.
+    """

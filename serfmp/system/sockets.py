@@ -40,7 +40,7 @@ else:
 __all__ = ["is_half_full", "peer_credentials", "queue_icmp_errors", "receive_packet", "stamp_packets", "take_error"]
 
 HAS_UNIX_SOCKETS: Final = sys.platform != "win32"
-"""Whether there are unix sockets, and with them `ipc://` of ZeroMQ and a syslog daemon."""
+"""Whether the platform has unix sockets, which syslog and ZeroMQ's `ipc://` transport need."""
 
 HOSTS_FILE: Final = (
     os.path.expandvars(r"%SystemRoot%\System32\drivers\etc\hosts") if sys.platform == "win32" else "/etc/hosts"
@@ -53,16 +53,16 @@ _WINSOCK_LOOKUP_TEXTS: Final[dict[int | None, str]] = {
 }
 
 BUFFER: Final = 256 * 1024
-"""Bytes of socket buffers where the default is too small: macOS has 8 KiB for pairs, and 9 KiB for sending UDP."""
+"""Socket buffer size in bytes. macOS defaults to only 8 KiB for socket pairs and 9 KiB for sending UDP."""
 
 JOINED_BYTES: Final = 256 * 1024
 """Maximum number of bytes joined from several buffers for one `send` call on Windows."""
 
 
 def socket_pair(buffer: int = 0) -> tuple[socket.socket, socket.socket]:
-    """Return two blocking stream sockets that are connected. Raise OSError.
+    """Return a connected pair of blocking stream sockets. Raise OSError on failure.
 
-    About `buffer` bytes can be on their way in each direction; by default at least 200 KB.
+    Each direction buffers about `buffer` bytes; by default at least 200 KB.
     """
     pair = socket.socketpair()
     for end in pair:
@@ -83,7 +83,7 @@ def unix_socket(kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
 
 
 def send_descriptors(sock: socket.socket, message: bytes, descriptors: Sequence[int]) -> None:
-    """Send a message with copies of these descriptors over a unix socket. Raise OSError."""
+    """Send a message with copies of these descriptors over a unix socket. Raise OSError on failure."""
     if sys.platform == "win32":
         raise OSError(errno.EAFNOSUPPORT, "unix sockets are not available on Windows")
     socket.send_fds(sock, [message], descriptors)

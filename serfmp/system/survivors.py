@@ -1,7 +1,7 @@
 """Limits how many unkillable processes an automatically repeated command can leave behind.
 
-A process survives SIGKILL if it belongs to another user, as under `sudo`, or if it hangs in the kernel. Its run ends
-anyway. But a check or a retry would then add such a process each time, until the host has no memory left.
+A process survives SIGKILL if it belongs to another user, as under `sudo`, or if it hangs in the kernel. Without a
+limit, every health check or retry could add another until memory runs out.
 """
 
 from __future__ import annotations
@@ -15,9 +15,11 @@ from serfmp.bound import Bound
 from serfmp.system.host import read_start, read_state
 
 SURVIVING_RUNS: Final[Annotated[int, Bound("later runs fail without starting", process="worker")]] = 4
-"""Maximum number of unkillable runs of a command that repeats automatically.
+"""Maximum number of unkillable runs that an automatically repeated command may accumulate.
 
-It is above 1, so that a single hung run neither takes a service down nor blocks later value or file updates."""
+With a limit of 1, a single hung health check would block all later checks, marking its service down. One hung handler
+would likewise block later value or file updates.
+"""
 
 PIDS_SHOWN: Final = 12
 
@@ -32,7 +34,7 @@ class Survivors:
         self.runs = list(runs)
 
     def add(self, pids: Iterable[int]) -> None:
-        """Record the processes of a run that is being killed. They may be about to exit."""
+        """Start tracking the processes of a run that is being killed, in case any of them survive."""
         if processes := tuple((pid, start) for pid in pids if (start := _find_start(pid)) is not None):
             self.runs.append(processes)
 
@@ -49,7 +51,7 @@ class Survivors:
 
 
 def describe_survivors(pids: Sequence[int], runs: int = 1) -> str:
-    """Return the error message for a command blocked by these unkillable processes, with advice if root can help."""
+    """Return an error message listing unkillable processes. Suggest killing them as root if permission was denied."""
     subject = "the previous run" if runs == 1 else f"{runs} earlier runs"
     words = " ".join(map(str, pids[:PIDS_SHOWN]))
     advice = f"; as root, run 'kill -KILL {words}' if they still exist" if any(map(is_protected, pids)) else ""

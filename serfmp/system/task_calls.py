@@ -32,11 +32,11 @@ class Call(msgspec.Struct, frozen=True):
     called_at: int = 0
     """When the run was requested, in monotonic nanoseconds. Queued runs of the same task start in this order."""
     resumes: bool = False
-    """Whether to reattach to the run `run_id` instead of starting anew, if no caller has received its result."""
+    """Whether to reuse an existing run with this `run_id`. If so, its result is deleted once delivered."""
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A progress report of a run. The last has `code` (negative for a signal), or `error` if there is no exit code."""
+    """A task's progress report. The final report sets either `error` or the exit `code` (negative for a signal)."""
 
     pid: int = 0
     output: bytes = b""
@@ -49,7 +49,10 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def find_task(name: str) -> Path:
-    """Return the path of a task that only root can change. Raise `UserError` or OSError."""
+    """Return a task's path.
+
+    Raise `UserError` for an invalid name or a path writable by non-root users, and OSError for a missing task.
+    """
     if not re.fullmatch(NAME_PATTERN, name):
         raise UserError(f"{name[:80]!r} is not a valid task name")
     path = Path(DIRECTORY, name)

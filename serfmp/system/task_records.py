@@ -1,10 +1,11 @@
 """State files shared between task servers (`serfmp.system.task_server`). Only root can read them.
 
-Each server holds a `Ticket` as long as it lives. The tickets put the waiting runs of a task in order, and lead to the
-server of a run.
+A server that runs a task holds a `Ticket` while it waits for its turn and while the task runs. A server that only
+follows another server's run has none. The tickets put the waiting runs of a task in order, and identify which server
+owns each run.
 
-A run with an ID also has a `Record`, from which a later agent learns its output and result. The record is kept in
-memory, because a task may fill the disk. Its last state also goes to the disk, because a task may reboot the host.
+A run with an ID also has a `Record`, from which a later agent learns its output and result. The record is a file on
+tmpfs, because a task may fill the disk. Its last state also goes to the disk, because a task may reboot the host.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ RECORDED_OUTPUT: Final[Annotated[int, Bound("the beginning is dropped", process=
 
 
 class Ticket(NamedTuple):
-    """Identifies a running task server. Tickets sort in the order in which their runs were requested."""
+    """Identifies a server that runs a task or waits to run it. Tickets sort by the time of the request."""
 
     called_at: int
     pid: int
@@ -64,7 +65,10 @@ class Record(msgspec.Struct):
 
 
 def take_ticket(ticket: Ticket) -> Path:
-    """Announce this task server with a file that stays locked until it exits. Return the file's path. Raise OSError."""
+    """Join the task's queue by creating a file that stays locked until this process exits.
+
+    Return the path; raise OSError on failure.
+    """
     _TICKETS.mkdir(exist_ok=True)
     # It gets its name only when it is locked, because other servers remove a ticket that is not.
     unfinished, path = RUNTIME / f".ticket-{ticket.pid}", _TICKETS / " ".join(map(str, ticket))
@@ -73,7 +77,7 @@ def take_ticket(ticket: Ticket) -> Path:
 
 
 def list_tickets() -> list[Ticket]:
-    """Return a `Ticket` identifying each running task server. Remove the files left by killed servers."""
+    """Return the tickets of all running and waiting runs. Remove the files left by killed servers."""
     tickets = []
     for path in _TICKETS.glob("*"):
         try:
@@ -98,7 +102,7 @@ def clear_record(run_id: str) -> None:
 
 
 def save_record(run_id: str, record: Record) -> None:
-    """Save a run's output and result. A full disk is ignored: it must not stop the task that would clean it up."""
+    """Save a run's output and result. Write errors are ignored, so cleanup tasks can run on a full disk."""
     for directory in (_IN_MEMORY, _ON_DISK) if record.end else (_IN_MEMORY,):
         with suppress(OSError):
             directory.mkdir(0o700, exist_ok=True)

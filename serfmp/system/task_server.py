@@ -1,16 +1,17 @@
 """Runs one task as root for one call of a handler (packaging/systemd/serfmp-tasks.socket).
 
 systemd starts `serve` for each connection to a socket that only the agent's user can open. The caller sends a `Call`,
-and gets a `Report` for each piece of output and for the end.
+and gets a `Report` for each piece of output and for the final result.
 
 The caller is not trusted. It chooses a task and its standard input, but no argument and no variable.
 
-Any extra byte from the caller stops the task. Closing the connection does not, so that a task can restart the agent.
-For the same reason the timeout is enforced here too, and all modules are imported before a task can replace them.
+The caller stops the task by sending any extra byte. Closing the connection does not stop the task, so that a task can
+restart the agent. Because the agent may be gone, this server also enforces the timeout. All modules are imported up
+front, in case a task upgrades serfmp.
 
-The next agent *follows* such a run with a call that has only its ID. That call gets a server of its own, which sends
-the same reports from the run's record (`serfmp.system.task_records`), and passes on a request to end the task.
-An agent that would repeat the run, as for a value, calls the task as usual, with `resumes`.
+A restarted agent reattaches to (*follows*) a running task by sending a `Call` that contains only the run ID. A second
+server then replays the reports from the run's record (`serfmp.system.task_records`), and forwards any stop request. A
+full call with `resumes` set reattaches if possible, and otherwise starts the task.
 
 systemd kills the remaining processes of a task when this process exits, and only then closes the connection.
 """
@@ -58,13 +59,13 @@ POLL: Final = 0.05
 """Seconds between polls while waiting for a task's lock, timeout or exit."""
 
 SHUTDOWN_WAIT: Final = 2.0
-"""Seconds that a task may keep running after systemd asks its server to stop.
+"""Seconds that a task may keep running after systemd sends SIGTERM to this task server.
 
 This lets a task that has just requested a reboot exit normally, so that its exit code is known.
 """
 
 START_WAIT: Final = 5.0
-"""Seconds to wait when reattaching to a run that has no state files yet: its server may still be starting."""
+"""Seconds to wait for a just-started task's state files to appear when reattaching."""
 
 
 def serve() -> None:
@@ -81,7 +82,7 @@ def serve() -> None:
 
 
 def check(name: str) -> int:
-    """Return 0 if root may run this task. Otherwise print the reason, and return 1."""
+    """Check that the task exists and only root can modify it. Print any error, and return the exit code."""
     try:
         find_task(name)
     except (OSError, UserError) as error:
@@ -128,10 +129,10 @@ class _Server:
         self._stop_at = math.inf
         self._timeout_at = math.inf
         self._pipes: dict[int, bool] = {}
-        """The open pipes of the task, each with whether it is standard error."""
+        """Maps the task's open pipes to True for stderr and False for stdout."""
         self._ticket_file: Path | None = None
         self._run_id = ""
-        """The ID under which this server records its run; empty if it records none."""
+        """The ID for saving the task's output and result; empty to save nothing."""
         self._record = Record()
         self._is_follower = False
         self._resumable_id = ""
@@ -166,7 +167,7 @@ class _Server:
         return call
 
     def run(self, call: Call) -> Report:
-        """Run the task after all earlier runs of its name, and return the last report."""
+        """Run the task once its earlier runs have finished, and return the final report."""
         RUNTIME.mkdir(0o700, exist_ok=True)
         self._run_id = call.run_id
         if call.run_id:
@@ -201,7 +202,7 @@ class _Server:
             return Report(code=task.wait() or (-signal.SIGTERM if is_stopped else 0), timed_out=has_timed_out)
 
     def follow(self, run_id: str) -> Report:
-        """Relay the progress of a run that another task server owns to the caller. Return the final report."""
+        """Follow a run owned by another task server, relaying its progress. Return the final report."""
         self._is_follower = True
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the run has its own unit, and the agent calls again
         known = Record()
@@ -225,7 +226,10 @@ class _Server:
         return Report(error=NO_RESULT, is_unknown=True)
 
     def _report(self, report: Report) -> None:
-        """Save a progress report, and send it if the caller is connected. Output also reaches systemd's journal."""
+        """Save a progress report, and send it if the caller is connected.
+
+        Only a run with an ID is saved. The server that runs the task also copies the output to systemd's journal.
+        """
         if self._run_id:
             self._record.add(report)
             save_record(self._run_id, self._record)
@@ -266,7 +270,7 @@ class _Server:
                 process.kill()
 
     def _relay(self, seconds: float) -> None:
-        """Wait for output or for the caller, and handle what has arrived."""
+        """Wait up to `seconds` for task output or the agent's stop request, and handle either."""
         caller = [self._connection.fileno()] if self._has_caller else []
         for descriptor in select.select([*caller, *self._pipes], [], [], seconds)[0]:
             data = b""

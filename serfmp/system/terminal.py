@@ -44,7 +44,7 @@ def can_ask(*, through_wrapper: bool = False) -> bool:
 
 
 def may_be_unattended() -> bool:
-    """Return whether the command runs on its terminal without a shell above it, as with `ssh -t HOST COMMAND`."""
+    """Return whether the command is its terminal's session leader, as with `ssh -t HOST COMMAND`."""
     if sys.platform != "win32":
         command = _find_command_pid()
         return os.getsid(command) == command
@@ -52,7 +52,10 @@ def may_be_unattended() -> bool:
 
 
 def _find_command_pid() -> int:
-    """Return the pid of this process, or of the `sudo` that runs it, perhaps on a terminal of its own."""
+    """Return this process's pid or, when run under `sudo`, the outermost `sudo`'s pid.
+
+    `sudo` may run this process on a separate terminal.
+    """
     import psutil
 
     process = psutil.Process()

@@ -14,7 +14,7 @@ THREAD_CHUNK: Final = 64 * 1024
 """Maximum number of bytes passed to the writer thread in one chunk."""
 
 RETRY_PAUSE: Final = 0.01
-"""Seconds for which the thread waits if another program has made the descriptor non-blocking, and it is full."""
+"""Seconds before retrying a write that would block. Another program may have made the descriptor non-blocking."""
 
 
 class Output:

@@ -15,9 +15,9 @@ from serfmp.system import BACK_END
 
 
 def set_title(title: str, name: str = "") -> None:
-    """Replace the command line in process lists, and the short name with `name` or the beginning of the title.
+    """Set the command line shown by `ps` to `title`. The short process name, `name`, defaults to `title`.
 
-    Bytes that are not UTF-8 appear as escapes. A title that is longer than the command line may be cut off. Windows
+    Bytes that are not UTF-8 appear as escapes. A title longer than the original command line may be cut off. Windows
     has no titles.
     """
     if sys.platform != "win32":

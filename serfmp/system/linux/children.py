@@ -16,7 +16,7 @@ from serfmp.system.posix import children
 assert sys.platform == "linux"
 
 CLEAN_UP_AFTER: Final = 5
-"""Seconds that a child has to exit after its parent dies, before it is made to clean up and exit."""
+"""Seconds that a child may outlive its parent before being forced to clean up and exit."""
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -47,8 +47,9 @@ def start_fork(run: Callable[[], int], /) -> children.ChildProcess:
 def end_with(parent: int, clean_up: Callable[[], object] | None = None, /) -> None:
     """Make the kernel kill this process when its parent dies. Exit if the parent has died already.
 
-    With `clean_up`, the process has `CLEAN_UP_AFTER` seconds to exit by itself. Then it calls `clean_up()` and exits.
-    It learns of the death by SIGCONT, which is the only signal that a stopped process can handle.
+    With `clean_up`, the process has `CLEAN_UP_AFTER` seconds to exit by itself. If still running after that, it calls
+    `clean_up()` and exits. It learns of the death by SIGCONT, which is the only signal that a stopped process can
+    handle.
     """
 
     def on_signal(number: int, _frame: object) -> None:

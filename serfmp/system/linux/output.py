@@ -20,7 +20,10 @@ class Output:
         self._poll.register(descriptor, select.POLLOUT)
 
     def offer(self, data: bytearray) -> int:
-        """Write as much of `data` as possible without blocking. Return the number of bytes consumed."""
+        """Write as much of `data` as possible without blocking. Return the number of bytes consumed.
+
+        After a write error, the rest is discarded and counts as consumed.
+        """
         taken = 0
         while taken < len(data) and (ready := self._poll.poll(0)):
             if ready[0][1] != select.POLLOUT:

@@ -1,4 +1,4 @@
-"""The poller of Linux: epoll."""
+"""Polls descriptors on Linux, using epoll."""
 
 import select
 import sys

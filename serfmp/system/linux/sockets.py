@@ -1,7 +1,8 @@
 """Socket features that use Linux APIs: packet arrival times, ICMP errors, and peer credentials.
 
 ICMP errors come from the error queue of Linux (`IP_RECVERR` in ip(7)). A TCP socket gets them while it connects; older
-kernels report only the error number there. Where an option is missing, packets have no time and the queue stays empty.
+kernels report only the error number for TCP. Without kernel support, packets have no timestamp and the queue stays
+empty.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def stamp_packets(sock: socket.socket) -> None:
 
 
 def receive_packet(sock: socket.socket, size: int) -> tuple[bytes, tuple[str, int], float | None]:
-    """Return a packet, its source, and the wall time of its arrival if that is known. Raise OSError."""
+    """Receive a packet and return `(data, source, wall-clock arrival time or None)`. Raise OSError on failure."""
     data, ancillary, _flags, source = sock.recvmsg(size, STAMP_SPACE)
     return data, source, read_stamp(ancillary)
 
@@ -68,9 +69,9 @@ def queue_icmp_errors(sock: socket.socket, *, is_on: bool) -> None:
 
 
 def take_error(sock: socket.socket) -> tuple[bool, str, int] | None:
-    """Remove the oldest error from the queue. Return None if it is empty.
+    """Pop the oldest entry from the socket's error queue. Return None if there are no errors.
 
-    Otherwise return whether it is the ICMP error "port unreachable", and host and port of the packet that caused it.
+    The result is `(is_port_unreachable, host, port)`, with the destination of the packet that failed.
     """
     try:
         _data, ancillary, _flags, target = sock.recvmsg(0, _ERROR_SPACE, _READ_ERRORS)

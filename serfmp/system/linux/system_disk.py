@@ -24,11 +24,11 @@ _HEAD: Final = 256
 """Bytes that the kernel reads to decide how to execute a file."""
 
 _PATH_STEPS: Final = 128
-"""Maximum number of names in a path and its links, which may form a loop."""
+"""Maximum number of path components to resolve, which guards against symlink loops."""
 
 
 class SystemDisk:
-    """Finds programs on the system disk. The constructor raises OSError if the mount table is unavailable."""
+    """Finds programs on the `/` and `/usr` file systems. Raises OSError if the mount table is unavailable."""
 
     def __init__(self) -> None:
         self._table = os.open(_MOUNT_TABLE, os.O_RDONLY)
@@ -41,10 +41,10 @@ class SystemDisk:
         os.close(self._table)
 
     def find(self, program: bytes, path: bytes) -> bytes | None:
-        """Return the file of a program, searching `path` as a shell does.
+        """Return the path of `program`, searching `path` as a shell does.
 
-        Return None if the program is missing, if finding it or its `#!` interpreter would touch another mount, or if
-        neither is an ELF binary.
+        Only ELF binaries and scripts with an ELF `#!` interpreter are accepted. Return None if there is no such
+        program, or if the lookup would leave the `/` and `/usr` file systems.
         """
         with suppress(OSError):
             if self._changes.poll(0):
@@ -68,7 +68,7 @@ def _list_other_mounts() -> set[bytes]:
 
 
 def _search(program: bytes, path: bytes, other_mounts: set[bytes]) -> tuple[bytes, bytes]:
-    """Return the file of a program, and its first bytes. Raise OSError."""
+    """Return a program's path and first bytes. Raise OSError if the lookup fails."""
     if b"/" in program:
         return program, _read_head(program, other_mounts)
     for directory in path.split(b":"):
@@ -89,7 +89,7 @@ def _read_head(file: bytes, other_mounts: set[bytes]) -> bytes:
 
 
 def _resolve(file: bytes, other_mounts: set[bytes]) -> bytes:
-    """Resolve the symlinks in a path. Raise OSError on failure, or if the path enters another mount."""
+    """Resolve a path's symlinks. Raise OSError on failure, or on reaching any of `other_mounts`."""
     absolute = file if file.startswith(b"/") else os.getcwdb() + b"/" + file  # noqa: PTH109  bytes
     resolved, names = b"", absolute.split(b"/")
     for _ in range(_PATH_STEPS):
@@ -111,7 +111,7 @@ def _resolve(file: bytes, other_mounts: set[bytes]) -> bytes:
 
 
 def _read_link(place: bytes) -> bytes:
-    """Return the target of a link; empty for any other file. Raise OSError."""
+    """Return a symlink's target, or b"" for other files. Raise OSError if the path is inaccessible."""
     try:
         return os.readlink(place)  # noqa: PTH115  bytes
     except OSError as error:

@@ -1,1 +1,1 @@
-"""The back end for macOS, and for Linux where `linux` has no module. It mostly uses POSIX calls and psutil."""
+"""Portable implementations based on POSIX calls and psutil, used on macOS and as the fallback on Linux."""

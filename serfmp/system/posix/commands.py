@@ -1,7 +1,7 @@
-"""Decides which commands need a shell, and finds the programs of the others.
+"""Decides whether a command needs a shell, and locates programs that can run directly.
 
-A line needs no shell if it consists of words that no shell would change, and the first one is a program, not something
-that a shell does itself. `make` does the same. All other lines are interpreted by the shell.
+Like `make`, we skip the shell if a command has no special shell syntax and does not start with a shell keyword or
+built-in.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _BUILT_IN: Final = """
 """Shell built-ins that may behave differently from programs of the same name. `true` and `false` are not among them."""
 
 OF_SHELLS: Final = frozenset(_LANGUAGE.split()) | frozenset(_BUILT_IN.split())
-"""First words of lines that need a shell."""
+"""Shell keywords and built-ins. Commands that start with these need a shell."""
 
 _LINES: Final = 256
 """Maximum number of parsed command lines in the cache."""
@@ -119,14 +119,17 @@ def with_argument(text: str) -> str:
 
 
 def find_syntax_fault(_command: str | Sequence[str], _path: bytes, _directory: str, /) -> str:
-    """Return "": on POSIX, any command line or argument can be passed on."""
+    """Return "" (no error), because POSIX shells lack the quoting restrictions of Windows' `cmd.exe`."""
     return ""
 
 
 def find_expansions(
     _command: str | Sequence[str], _names: Collection[str], _path: bytes, _directory: str, /
 ) -> list[tuple[str, str]]:
-    """Return no command injection risks: unlike `cmd`, a POSIX shell parses a line before it expands variables."""
+    """Return an empty list, because a POSIX shell does not parse a variable's value as shell syntax.
+
+    Unlike `cmd.exe`, a POSIX shell parses a line before it expands variables.
+    """
     return []
 
 
@@ -136,7 +139,7 @@ def own_environment() -> Mapping[bytes, bytes]:
 
 
 def variable_name(name: str) -> bytes:
-    """Return the key of a variable in `own_environment`."""
+    """Encode an environment variable's name as bytes, for looking it up in `own_environment()`."""
     return encode_text(name)
 
 

@@ -1,7 +1,8 @@
-"""Finds the processes of a command that have left its process group, as a step under `timeout` or `set -m` does.
+"""Finds a command's subprocesses, even those that `timeout(1)` or `set -m` moved to another process group.
 
-A process belongs to a command if it descends from a member of the command's groups, and stays in their session. A
-daemon has a session of its own. A process that has left the group and has also lost its parent cannot be traced.
+A process belongs to a command if it descends from a member of the command's groups, and stays in their session. Daemons
+start their own sessions, so they are excluded. A process that has left the group and has also lost its parent cannot be
+traced.
 
 On Linux the search starts at the children of this process, so the other processes of the host cost nothing. A worker is
 a subreaper, which makes orphans its children. Without procfs, all processes of the host are examined.
@@ -73,7 +74,7 @@ def _walk(
 
 
 def _map_children(groups: Collection[int]) -> dict[int, list[int]]:
-    """Return the processes in the sessions of these groups, by their parent, in one pass over all processes."""
+    """Map parent pids to child pids, for every session that contains one of these process groups."""
     import psutil
 
     places = {}

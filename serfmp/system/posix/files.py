@@ -1,7 +1,7 @@
 """Files on Linux and macOS. The docstrings here are the contract of `serfmp.system.files`.
 
 Each component of a path is opened relative to the directory before it, and checked by its descriptor: nothing can be
-exchanged between a check and its use. Linux opens directories with `O_PATH`; elsewhere they must be readable.
+swapped between a check and its use. Linux opens directories with `O_PATH`; elsewhere they must be readable.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ _EXCHANGED: Final = "a symlink in this path changed while it was being read"
 def containing_directory(
     path: str, *, make_mode: int | None = None, private: bool = False
 ) -> Iterator[tuple[int | None, str]]:
-    """Yield the directory that holds a file, and the name of the file in it.
+    """Open a file's parent directory, and yield (directory descriptor, file name).
 
     Links are followed only if root or this user made them. The yielded name has its symlinks resolved; open it with
-    `open_at`. The file need not exist. Missing directories are created with `make_mode`, if given. `private` rejects a
-    path on which another user could replace a directory.
+    `open_at`. The file need not exist. Missing directories are created with `make_mode`, if given. `private` rejects
+    the path if another user could replace any directory in it.
     """
     names = _reversed_names(path)
     opened = [os.open("/" if path.startswith("/") else ".", _SEARCH)]
@@ -141,7 +141,7 @@ def _require_private(directory: int, name: str) -> None:
 
 
 def open_at(directory: int | None, name: str, flags: int, mode: int = 0o600) -> int:
-    """Open a file as `os.open` does, but not through a link, and not as the controlling terminal."""
+    """Open a file as `os.open` does, but not through a symlink (except in procfs) or as the controlling terminal."""
     follow = 0 if _has_kernel_links(directory) else os.O_NOFOLLOW
     return os.open(name, flags | follow | os.O_NOCTTY, mode, dir_fd=directory)
 
@@ -220,22 +220,22 @@ def _unmapped_user() -> int | None:
 
 
 def find_user(name: str) -> int:
-    """Return the uid of a name or a number. Raise KeyError."""
+    """Convert a user name or numeric string to a uid. Raise KeyError for unknown names."""
     return int(name) if name.isdecimal() else pwd.getpwnam(name).pw_uid
 
 
 def find_group(name: str) -> int:
-    """Return the gid of a name or a number. Raise KeyError."""
+    """Convert a group name or numeric string to a gid. Raise KeyError for unknown names."""
     return int(name) if name.isdecimal() else named_group(name)
 
 
 def named_group(name: str) -> int:
-    """Return the gid of a name. Raise KeyError."""
+    """Return a group's gid. Raise KeyError for unknown names."""
     return grp.getgrnam(name).gr_gid
 
 
 def _has_other_members(group: int) -> bool:
-    """Return whether a group has other members than root and the user of this process.
+    """Return whether a group includes anyone besides root and the current user.
 
     A group that is not named after one of these two users is assumed to have other members.
     """
@@ -264,7 +264,7 @@ def set_rights(descriptor: int, mode: int | None = None, uid: int = -1, gid: int
 
 
 def _copy_attributes(old: int, new: int) -> None:
-    """Copy extended attributes. On Linux, the new file loses an access list that it has inherited."""
+    """Copy extended attributes. On Linux, also remove the new file's inherited ACL if the old file had none."""
     if sys.platform == "linux" and hasattr(os, "listxattr"):
         try:
             names = {file: set(os.listxattr(file)) - _OF_CONTENT for file in (old, new)}
@@ -300,7 +300,7 @@ def sync(descriptor: int) -> None:
 
 
 def sync_directory(place: int | None) -> None:
-    """Wait until the entries of a directory are on the disk, if its file system can."""
+    """Flush a directory's entries to disk, if the file system supports that."""
     directory = os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=place)
     try:
         sync(directory)
@@ -320,6 +320,6 @@ def lock(descriptor: int, *, wait: bool = True) -> None:
 def lock_for_process(descriptor: int) -> None:
     """Lock a file that is open for writing. Raise OSError if another process has the lock.
 
-    Forked children do not inherit the lock. It may end when this process closes any descriptor of the file.
+    Forked children do not inherit the lock. Closing any descriptor of the file may release it.
     """
     fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

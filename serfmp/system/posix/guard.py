@@ -1,8 +1,8 @@
 """The POSIX guard: a shell that reads pids from a pipe, and kills those processes when the pipe closes.
 
-It must be a process: no thread runs in a process that is stopped, or whose interpreter is stuck in C code. The shell
-has a session of its own, so signals to the agent's process group do not reach it. After killing any processes, it execs
-Python to kill their scripts, because a shell cannot find the members of a session.
+A watchdog thread inside each child would not work, because threads cannot run while the child is suspended or stuck in
+C code. The shell has a session of its own, so signals to the agent's process group do not reach it. After killing any
+processes, it execs Python to kill their scripts, because a shell cannot find the members of a session.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ while read -r change pid; do
   if [ "$change" = + ]; then all="$all$pid "; else all="${all%% $pid *} ${all#* $pid }"; fi
 done
 case $all in *[0-9]*) kill -s KILL $all; exec "$@" $all; esac"""
-"""The guard's shell script. Its arguments are the initial pids as one word, and the command that calls `run`."""
+"""A shell script that kills the tracked processes when its stdin closes.
+
+`$1` lists the initial pids. The remaining arguments are a command to run afterwards.
+"""
 
 
 class Guard:
@@ -38,7 +41,7 @@ class Guard:
         self._shell: Popen[bytes] | None = None
 
     def add(self, pid: int) -> None:
-        """Have process `pid` and its scripts killed when the calling process dies."""
+        """Have process `pid` and its scripts killed when the calling process dies. Does nothing on Linux."""
         if BACK_END != "linux" and pid not in self._pids:
             self._pids.add(pid)
             self._send(b"+ %d\n" % pid)

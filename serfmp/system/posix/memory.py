@@ -1,8 +1,8 @@
-"""Shared memory on POSIX systems: a file in memory without a name.
+"""Shared memory on POSIX systems: an anonymous in-memory file.
 
 On Linux that is a memfd. Python has `os.memfd_create` only if the host that built it had the function, so the C library
-is asked next. Elsewhere it is an object of `shm_open`, whose size macOS sets only once. The last resort is a temporary
-file that is removed at once.
+is the fallback. Other systems use `shm_open`, whose objects macOS cannot resize. The last resort is a temporary file
+that is removed at once.
 
 The limit of file size (`ulimit -f`) also applies to these files, but only when they grow, and not to their mappings.
 """
@@ -32,7 +32,10 @@ def allowed_size(wanted: int) -> int:
 
 
 def create(name: str, size: int) -> int:
-    """Return the descriptor of a new file. `name` appears in lists of open files."""
+    """Create an anonymous shared memory file of `size` bytes, and return its descriptor.
+
+    `name` appears in lists of open files.
+    """
     descriptor = _open_anonymous(f"serfmp-{name}")
     try:
         _grow(descriptor, size)

@@ -1,8 +1,8 @@
 """The pipes of scripts, on an event loop.
 
 Background processes of a script may keep its output open. A `cat` then takes over the pipe and discards the rest,
-because writing to a pipe without a reader would kill them. It exits with the last of them, costs the worker no
-descriptor and no time, and also serves a daemon that outlives the worker or the agent.
+because writing to a pipe without a reader would kill the writer. The `cat` exits with the last writer, costs the worker
+nothing, and keeps working if a daemon outlives the worker or the agent.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ assert sys.platform != "win32"
 
 
 def open_channel() -> tuple[socket.socket, int]:
-    """Return a socket, and the descriptor through which a script reads from it and writes to it. Raise OSError."""
+    """Open a two-way channel and return `(our socket, the script's descriptor)`. Raise OSError on failure."""
     ours, theirs = socket_pair()
     return ours, theirs.detach()
 
 
 class Input:
-    """A pipe from which a script reads `data`. The constructor raises OSError."""
+    """A pipe that feeds `data` to a script. Raises OSError if creation fails."""
 
     def __init__(self, loop: EventLoop, data: bytes) -> None:
         self._loop = loop
@@ -65,7 +65,7 @@ class Input:
 
 
 class Output(Tail):
-    """A pipe for a script's output, of which the last `limit` bytes are kept. The constructor raises OSError."""
+    """A pipe that keeps the last `limit` bytes of a script's output. Raises OSError if creation fails."""
 
     def __init__(self, loop: EventLoop, limit: int) -> None:
         super().__init__(limit)
@@ -92,9 +92,11 @@ class Output(Tail):
         return self._descriptor >= 0
 
     def has_filter(self, given: Input | None) -> bool:
-        """Return whether a filter such as `tee` writes to this pipe, reading from a pipe other than `given`.
+        """Return whether a filter such as `tee` is still writing to this pipe.
 
-        Return True on a system without procfs: a daemon's extra lines do less harm than a script's lost ones.
+        A writer counts as a filter if its stdin is any pipe except `given`, the script's own input.
+
+        Without procfs this is unknown, so return True to avoid losing script output.
         """
         if self._descriptor < 0:
             return False
@@ -115,7 +117,7 @@ class Output(Tail):
     def finish(self) -> None:
         """Read what the pipe contains now, and close it. What other processes write later is discarded.
 
-        Raise OSError if there are such processes and their output cannot be read.
+        Raise OSError if the helper process that discards such output cannot start.
         """
         try:
             self.read_available()
@@ -158,9 +160,9 @@ def _unread_bytes(pipe: int) -> int:
 
 
 def _start_discarding(pipe: int) -> None:
-    """Start a process that reads a pipe until its last writer has closed it, and discards the data. Raise OSError.
+    """Start a process that reads and discards a pipe's data until EOF. Raise OSError on failure.
 
-    The process has a session of its own, so it outlives this one. The caller must collect its exit status.
+    The process has a session of its own, so it outlives this one. `take_exit` reaps it like any other child.
     """
     import subprocess  # `posix_spawn` cannot start a session in every build of Python
 

@@ -1,7 +1,8 @@
-"""The poller of POSIX systems: `poll`.
+"""Polls descriptors on POSIX systems, using `poll`.
 
-macOS reports POLLHUP when the peer has only finished sending, and instead of POLLOUT when a connection has failed. So
-POLLHUP counts as the wanted events, and a descriptor without wanted events is not polled. macOS cannot poll a terminal.
+On macOS, POLLHUP can mean either a half-closed or a failed connection, and a failed connection gets no POLLOUT. So
+POLLHUP is translated into whichever events the caller requested. Descriptors with no requested events are not polled.
+macOS cannot poll a terminal.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Poller:
             self._poll.unregister(descriptor)
 
     def poll(self, seconds: float, limit: int) -> list[tuple[int, int]]:
-        """Wait until a descriptor is ready, for at most `seconds`. Return up to `limit` with their events."""
+        """Wait up to `seconds` for I/O, and return at most `limit` (descriptor, events) pairs."""
         ready = self._poll.poll(seconds * 1000)
         if len(ready) > limit:
             del ready[limit:]

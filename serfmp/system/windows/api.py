@@ -15,7 +15,7 @@ from typing import Final
 assert sys.platform == "win32"
 
 INVALID_HANDLE: Final = wintypes.HANDLE(-1).value
-"""`INVALID_HANDLE_VALUE`, as a function with the result `HANDLE` returns it."""
+"""`INVALID_HANDLE_VALUE`, in the form that ctypes returns for a `HANDLE`."""
 
 
 def declare(

@@ -1,10 +1,10 @@
-"""Children on Windows: new interpreters that get copies of sockets.
+"""Starts child processes on Windows, as new interpreters with duplicated sockets.
 
-Winsock duplicates a socket for a given process, which must exist by then. So the parent starts the child, and then
-writes the descriptions of the copies to its standard input.
+Winsock can duplicate a socket only for an existing process. So the parent starts the child first, then sends the
+socket-sharing data over stdin.
 
-A child has no console. Otherwise Windows would end it when the console is closed, and the supervisor could not leave
-the cluster. So it cannot write to a console either, and the parent copies its standard error there.
+Children have no console, because closing it would kill them before the agent could leave the cluster. The parent relays
+their stderr to its own console.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ REFUSAL: Final[str] = (
 KILL: Final = 9
 
 KILLED_CODES: Final = frozenset({KILL, 15, 0xFFFFFFFF})
-"""Exit codes after `os.kill`, psutil and `Stop-Process`. That of `taskkill` is 1, as after a crash."""
+"""Exit codes of processes killed by `os.kill`, psutil or `Stop-Process`.
+
+`taskkill` gives 1, which looks like a crash.
+"""
 
 _PIPE_SIZE: Final = 64 * 1024
 """Bytes that the parent can write before the child reads. Passing one socket takes 628 bytes."""

@@ -1,11 +1,11 @@
 """Commands on Windows: builds command lines, and detects command injection risks in `cmd`.
 
 `cmd` replaces `%NAME%` before it parses a line, so a `&` in the value begins another command, even inside quotes if the
-value contains a quote. It replaces `!NAME!` after parsing, but only with *delayed expansion*. That changes the meaning
-of every `!`, also in batch files, so only a line that contains `!NAME!` gets it.
+value contains a quote. It replaces `!NAME!` after parsing, but only with *delayed expansion*. That mode affects every
+`!`, even inside batch files, so we enable it only for commands containing `!NAME!`.
 
-A list is started without `cmd`, unless its program is a batch file. Its words are then quoted for `cmd`; those for
-which `cmd` has no quoting are refused.
+A command given as an argument list runs without `cmd`, unless its program is a batch file. Its words are then quoted
+for `cmd`; those for which `cmd` has no quoting are refused.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ def find_program(program: str, path: bytes = b"", directory: str = "") -> str:
 
 
 def command_words(command: str | Sequence[str]) -> list[str]:
-    """Return the first program and its arguments, or [] if only `cmd` can determine them. Backslashes are literal."""
+    """Split a command into words, starting with the program. Backslashes are not escape characters.
+
+    Return [] if only `cmd.exe` can tell which program would run.
+    """
     if not isinstance(command, str):
         return list(command)
     words = _split(command)
@@ -87,9 +90,10 @@ def command_words(command: str | Sequence[str]) -> list[str]:
 
 
 def command_line(command: str | Sequence[str], path: bytes, directory: str = "", argument: str = "") -> tuple[str, str]:
-    """Return the program and the line for `CreateProcess`. Raise `OSError`.
+    """Return the program and command line for `CreateProcess`.
 
-    `argument`, unless it is empty, follows the last word of a line.
+    A non-empty `argument` is appended to string commands. Raise `OSError` for a missing program or text that `cmd`
+    cannot handle.
     """
     if isinstance(command, str):
         line, is_delayed = command.strip(), bool(_DELAYED.search(command))
@@ -120,10 +124,10 @@ def find_syntax_fault(command: str | Sequence[str], path: bytes, directory: str,
 def find_expansions(
     command: str | Sequence[str], names: Collection[str], path: bytes, directory: str, /
 ) -> list[tuple[str, str]]:
-    """Return where `cmd` would parse the text of one of the variables `names`, or standard input, as a command.
+    """Find places where the variables in `names`, or standard input, could inject commands into `cmd`.
 
-    Each result has the variable, which is empty for standard input, and a description of the place. The search covers
-    the command and the batch files that it names. It follows `set`, but no call from one file to another.
+    Return (variable, location) pairs, with "" for standard input. The search covers the command and the batch files
+    that it names. It tracks variables copied with `set`, but does not search nested batch files.
     """
     if isinstance(command, str):
         line = command

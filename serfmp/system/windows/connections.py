@@ -1,4 +1,4 @@
-"""The option of Winsock with which a connection fails at the first refusal."""
+"""Makes refused TCP connections fail immediately on Windows."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _control: Final = api.declare("WSAIoctl", ctypes.c_int, *_ARGUMENTS, failure=Non
 
 
 def send_one_syn(descriptor: int) -> None:
-    """Let a TCP socket send its SYN only once, if this Windows can."""
+    """Disable SYN retransmission on a TCP socket, on Windows versions that support it."""
     if sys.getwindowsversion().build < _FIRST_BUILD:
         return
     returned = ctypes.byref(wintypes.DWORD())

@@ -1,4 +1,4 @@
-"""Files on Windows; `serfmp.system.posix.files` has the contract. Only access lists protect them from other users."""
+"""The Windows version of the API documented in `serfmp.system.posix.files`. File security relies on ACLs alone."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ _set_security: Final = api.declare("SetKernelObjectSecurity", BOOL, HANDLE, DWOR
 def containing_directory(
     path: str, *, make_mode: int | None = None, private: bool = False
 ) -> Iterator[tuple[int | None, str]]:
-    """Yield None, and the path of a file with its links resolved."""
+    """Yield `(None, resolved file path)`. Windows has no directory descriptors."""
     del private
     real = Path(os.path.realpath(path))
     if make_mode is not None and not real.parent.exists():
@@ -85,7 +85,7 @@ def _plain(number: int | None) -> OSError:
 
 @contextmanager
 def open_directory(parent: int | None, name: str) -> Iterator[tuple[int | None, str]]:
-    """Yield None, and the path of a directory as the prefix for the names of its files."""
+    """Yield `(None, directory path with a trailing separator)`. Windows has no directory descriptors."""
     del parent
     try:
         status = os.lstat(name)
@@ -147,7 +147,7 @@ find_group = named_group = find_user
 
 
 def set_rights(descriptor: int, mode: int | None = None, uid: int = -1, gid: int = -1, like: int = -1) -> None:
-    """Give a file the access list of the file `like`."""
+    """Copy the ACL from descriptor `like`. Windows ignores `mode`, `uid` and `gid`."""
     del mode, uid, gid
     if like >= 0 and (wanted := _read_access_list(like)) != _read_access_list(descriptor):
         handle = _reopen_file(msvcrt.get_osfhandle(descriptor), _WRITE_DAC, _SHARE_ALL, 0)

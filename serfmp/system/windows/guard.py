@@ -1,4 +1,7 @@
-"""A guard on Windows: a job object, whose processes the kernel kills when its last handle is closed."""
+"""Kills child processes when their parent dies, using a Windows job object.
+
+The kernel kills the job's processes when its last handle closes.
+"""
 
 from __future__ import annotations
 

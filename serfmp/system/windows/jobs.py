@@ -1,7 +1,7 @@
 """Windows job objects: sets of processes that automatically include their descendants.
 
-The exception is a process that is started with `CREATE_BREAKAWAY_FROM_JOB`, as a daemon is. It leaves nested jobs only
-up to the first that forbids this, so all our jobs allow it.
+The exception is a process that is started with `CREATE_BREAKAWAY_FROM_JOB`, as a daemon is. All our jobs allow
+breakaway, because a single nested job that forbids it would trap the daemon.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LIMITS: Final = struct.Struct("qqLNNLNLL6Q4N")
 """`JOBOBJECT_EXTENDED_LIMIT_INFORMATION`. Its third field is `LimitFlags`."""
 
 _ACCOUNTING: Final = struct.Struct("4q4L")
-"""`JOBOBJECT_BASIC_ACCOUNTING_INFORMATION`. Its last field but one is `ActiveProcesses`."""
+"""`JOBOBJECT_BASIC_ACCOUNTING_INFORMATION`. Its second-to-last field is `ActiveProcesses`."""
 
 _INFORMATION: Final = (wintypes.HANDLE, ctypes.c_int, wintypes.LPVOID, wintypes.DWORD)
 _create: Final = api.declare("CreateJobObjectW", wintypes.HANDLE, wintypes.LPVOID, wintypes.LPCWSTR)
@@ -39,7 +39,10 @@ _terminate: Final = api.declare("TerminateJobObject", wintypes.BOOL, wintypes.HA
 
 
 class Job:
-    """A job object. Unless `is_detached`, it kills its processes when freed or at process exit. Raises OSError."""
+    """A job object.
+
+    Unless `is_detached`, it kills its processes when freed or at process exit. Raises OSError if creation fails.
+    """
 
     def __init__(self, *, is_detached: bool = False) -> None:
         self._handle = _create(None, None)
@@ -49,7 +52,7 @@ class Job:
         _set(self._handle, _EXTENDED_LIMIT_INFORMATION, limits, len(limits))
 
     def assign(self, pid: int) -> None:
-        """Add a process."""
+        """Add a process to this job."""
         process = _open_process(_SET_QUOTA_AND_TERMINATE, False, pid)
         try:
             _assign(self._handle, process)
@@ -63,5 +66,5 @@ class Job:
         return int(_ACCOUNTING.unpack(counts.raw)[-2])
 
     def kill(self, code: int) -> None:
-        """Kill all processes with this exit code."""
+        """Kill all processes in the job, making them exit with `code`."""
         _terminate(self._handle, code)

@@ -1,6 +1,6 @@
 """Shared memory on Windows: a mapping with a random name, backed by the paging file.
 
-A descriptor is a negative number that gives the name and the size, so children need no handle. Only processes of the
+The "descriptor" is just a negative integer from which the mapping's name and size are computed. Only processes of the
 same user and administrators may open the mapping. Its whole size counts toward the host's commit limit.
 """
 
@@ -16,7 +16,7 @@ from typing import Final
 assert sys.platform == "win32"
 
 _SIZES: Final = 1 << 16
-"""Modulus that extracts a shared mapping's size in pages from its descriptor. It limits mappings to 256 MiB."""
+"""A descriptor encodes its mapping's page count as `descriptor % _SIZES`. This limits mappings to 256 MiB."""
 
 
 def allowed_size(wanted: int) -> int:

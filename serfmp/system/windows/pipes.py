@@ -1,7 +1,8 @@
-"""The pipes of scripts on Windows, where only sockets can be polled: threads read and write them.
+"""Reads and writes scripts' pipes in background threads, because Windows can poll only sockets.
 
-Our end of a pipe is overlapped, because a thread that waits on an ordinary one would block all other calls on it. The
-script's end is an ordinary one. Each thread ends when the last process has closed the other end.
+The agent's end of a pipe uses overlapped (asynchronous) I/O. With a synchronous handle, one waiting thread would block
+every other operation on that handle. The script gets a normal synchronous handle. Each thread exits once all processes
+have closed the script's end.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _cancel_calls: Final = api.declare("CancelIoEx", wintypes.BOOL, wintypes.HANDLE,
 
 
 def start_thread(run: Callable[[], None]) -> threading.Thread:
-    """Start a thread that does not delay the exit of this process. Raise OSError."""
+    """Start a daemon thread. Raise OSError on failure."""
     thread = threading.Thread(target=run, daemon=True)
     try:
         thread.start()
@@ -40,7 +41,7 @@ def start_thread(run: Callable[[], None]) -> threading.Thread:
 
 
 def _open_pipe(on_error: ExitStack) -> tuple[int, int]:
-    """Return our handle and the script's descriptor of a new pipe, which works in both directions."""
+    """Create a two-way pipe and return `(our handle, the script's descriptor)`."""
     name = rf"\\.\pipe\serfmp-{os.urandom(16).hex()}"
     mode = _winapi.PIPE_ACCESS_DUPLEX | _winapi.FILE_FLAG_OVERLAPPED | _winapi.FILE_FLAG_FIRST_PIPE_INSTANCE
     # With one instance, no other program can connect after us, and we fail if one has connected before.
@@ -59,7 +60,7 @@ def _read(pipe: int, size: int) -> bytes:
 
 
 def open_channel() -> tuple[socket.socket, int]:
-    """Return a socket, and the descriptor through which a script reads from it and writes to it. Raise OSError."""
+    """Open a two-way channel and return `(our socket, the script's descriptor)`. Raise OSError on failure."""
 
     def from_script() -> None:
         with suppress(OSError):
@@ -92,7 +93,7 @@ def open_channel() -> tuple[socket.socket, int]:
 
 
 class Input:
-    """A pipe from which a script reads `data`. The constructor raises OSError."""
+    """A pipe that feeds `data` to a script. Raises OSError if creation fails."""
 
     def __init__(self, _loop: EventLoop, data: bytes) -> None:
         self.script_end, ours = os.pipe()
@@ -113,7 +114,7 @@ class Input:
 
 
 class Output(Tail):
-    """A pipe for a script's output, of which the last `limit` bytes are kept. The constructor raises OSError."""
+    """A pipe that keeps the last `limit` bytes of a script's output. Raises OSError if creation fails."""
 
     def __init__(self, _loop: EventLoop, limit: int) -> None:
         super().__init__(limit)
@@ -141,11 +142,11 @@ class Output(Tail):
                     self._keep(data)
 
     def is_open(self) -> bool:
-        """Return False: on Windows, a script cannot redirect its output through a filter that outlives it."""
+        """Return False: on Windows, the agent never waits for more output after a script exits."""
         return False
 
     def has_filter(self, _given: Input | None) -> bool:
-        """Return False: on Windows, no output filter such as `tee` can outlive the script."""
+        """Return False: background programs that relay a script's output are not detected on Windows."""
         return False
 
     def finish(self) -> None:

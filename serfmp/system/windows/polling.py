@@ -28,7 +28,7 @@ _select: Final = api.declare("select", ctypes.c_int, ctypes.c_int, *[ctypes.c_vo
 
 
 class Poller:
-    """Waits for sockets; `serfmp.system.polling` has the contract."""
+    """Waits for sockets to become ready, as documented in `serfmp.system.polling`."""
 
     def __init__(self) -> None:
         self._wanted: dict[int, int] = {}
@@ -44,7 +44,7 @@ class Poller:
         del self._wanted[descriptor]
 
     def poll(self, seconds: float, limit: int) -> list[tuple[int, int]]:
-        """Wait until a socket is ready, for at most `seconds`. Return up to `limit` with their events."""
+        """Wait up to `seconds` for a ready socket. Return at most `limit` pairs of `(descriptor, events)`."""
         if not any(self._wanted.values()):  # an error for `select`
             time.sleep(seconds)
             return []
@@ -64,6 +64,6 @@ class Poller:
         return list(ready.items())
 
     def _make_set(self, event: int) -> ctypes.Array[ctypes.c_size_t]:
-        """Return an `fd_set` of the sockets that want this event: their number, padded to a word, then the sockets."""
+        """Return an `fd_set` of the sockets watched for `event`: a word-sized count followed by the sockets."""
         sockets = [descriptor for descriptor, events in self._wanted.items() if events & event]
         return (ctypes.c_size_t * (len(sockets) + 1))(len(sockets), *sockets)

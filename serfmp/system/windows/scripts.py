@@ -1,10 +1,10 @@
-"""Starts the processes of scripts on Windows, each in a job object of its own.
+"""Starts scripts on Windows, each in its own job object.
 
-A process is created suspended, and runs once it is in its job. So all that it starts is in the job, too, unless it
-breaks away. The job kills its processes when its handle is closed, which Windows does when the worker dies.
+A script stays suspended until it is in the job, so its descendants belong to the job too, unless they break away. If
+the worker dies, Windows kills the job's processes.
 
-There are no signals: a script that must end is killed at once. It has a console of its own without a window, so that
-Ctrl-C and Ctrl-Break in the agent's console do not reach it. A thread waits for its exit.
+Windows has no signals, so stopping a script kills it immediately. Each script gets a hidden console, which shields it
+from Ctrl-C and Ctrl-Break in the agent's console.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Group:
         is_detached: bool = False,
     ) -> None:
         self.code: int | None = None
-        """Exit code of the first process, from its exit until `take_exit` has returned it."""
+        """The main process's exit code. None while it runs, and again after `take_exit` collects the code."""
         self._was_killed = False
         self._job = jobs.Job(is_detached=is_detached)
         process, thread, self.pid = _create_suspended(*program_and_line, variables, descriptors, directory)
@@ -72,7 +72,7 @@ class Group:
             _winapi.CloseHandle(thread)
 
     def kill(self) -> str:
-        """Kill all processes. Return "killed" for the log, or "" if no process was left."""
+        """Kill the job's processes. Return "killed" for the log, or "" if none were left."""
         if not self.exists():
             return ""
         self._was_killed = True
@@ -82,7 +82,7 @@ class Group:
     terminate = kill
 
     def kill_first(self) -> None:
-        """Kill only the first process."""
+        """Kill the command's main process, but not its descendants."""
         self._was_killed = True
         with suppress(OSError):  # it has exited
             _winapi.TerminateProcess(self._process, _KILL_CODE)
@@ -96,7 +96,7 @@ class Group:
         return self._job.count_processes()
 
     def list_pids(self) -> list[int]:
-        """Return an empty list: callers ask only for what may survive `kill`, and a job can kill all its processes."""
+        """Return the pids that might survive `kill`. On Windows there are none."""
         return []
 
     def is_protected(self) -> bool:
@@ -131,7 +131,10 @@ class Group:
 def _create_suspended(
     program: str, line: str, variables: dict[str, str], descriptors: tuple[int, int, int], directory: str
 ) -> tuple[int, int, int]:
-    """Create a process that inherits only these descriptors. Return the handles of it and its thread, and its pid."""
+    """Create a suspended process that inherits only these descriptors.
+
+    Return `(process handle, thread handle, pid)`.
+    """
     handles = [msvcrt.get_osfhandle(descriptor) for descriptor in descriptors]
     start = subprocess.STARTUPINFO(
         dwFlags=_winapi.STARTF_USESTDHANDLES, lpAttributeList={"handle_list": list(set(handles))}
@@ -173,7 +176,7 @@ def watch_exits(loop: EventLoop, on_exits: Callable[[], None]) -> Callable[[], N
 
 
 def take_exit(groups: Mapping[int, Group], /) -> tuple[int, int] | None:
-    """Return pid and exit code of one of these groups whose first process has exited. Each is returned once."""
+    """Return (pid, exit code) for the next unreported script exit, or None."""
     for pid, group in groups.items():
         if (code := group.code) is not None:
             group.code = None
@@ -190,7 +193,7 @@ def start_detached(
     wake: Callable[[], None] | None,
     /,
 ) -> Group:
-    """Start a shell command whose daemons outlive this process. `argument` is appended, unless it is empty."""
+    """Start a shell command that may outlive this process. A non-empty `argument` is appended to `line`."""
     variables = dict(environment)
     started = commands.command_line(line, b"", argument=argument)
     null = os.open(os.devnull, os.O_RDONLY)

@@ -35,7 +35,7 @@ def enable_sequences(stream: TextIO) -> bool:
 
 
 def read_keys() -> str:
-    """Return the keys that wait in the console, with the arrows as escape sequences."""
+    """Return pending key presses, with the up and down arrows as escape sequences. Drop other special keys."""
     text = ""
     while msvcrt.kbhit():
         key = msvcrt.getwch()
