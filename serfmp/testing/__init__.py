@@ -2,7 +2,7 @@
 
 See `help(Cluster)` and docs/guides/testing.md.
 
-A name is imported when it is first used, because pytest imports this package at each start, for `plugin`.
+Exports are imported lazily, because every pytest run loads this package's plugin.
 """
 
 from typing import TYPE_CHECKING

@@ -26,12 +26,12 @@ SHARED_PORTS = range(30_000, 32_768)
 """The port range for addresses that all processes share, such as 127.0.0.1."""
 
 BLOCKS = 254 * 256
-"""Blocks 127.1.0.0/24 to 127.254.255.0/24: 127.0.x.x stays free for other programs."""
+"""Number of /24 subnets from 127.1.0.0 to 127.254.255.0. 127.0.x.x stays free for other programs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """An IP address as text and a port."""
+    """An IP address and port."""
 
     host: str
     port: int

@@ -27,7 +27,11 @@ STARTED: Final = "Log data will now stream in"
 
 
 class AgentProcess:
-    """A running agent that logs to `directory`. `group` prefixes the environment marker that tags its processes."""
+    """A running agent that logs to `directory`.
+
+    Its processes inherit a unique ID in an environment variable, so that cleanup can find them. The ID starts with
+    `group`.
+    """
 
     def __init__(
         self, command: Sequence[str], environment: Mapping[str, str], directory: Path, *, cwd: Path, group: str = ""

@@ -139,7 +139,10 @@ class Node:
             raise RuntimeError(f"agent {self.name} failed to start:\n{agent.log()}{agent.errors()}")
 
     def _await_handlers(self) -> None:
-        """Wait until the Python query handlers are imported. A query would expire meanwhile; other events queue."""
+        """Wait until the agent has imported its Python query handlers.
+
+        A query sent earlier could time out during the import. Other events just wait in a queue.
+        """
 
         def are_loaded() -> bool:
             request: Call[rpc.Handlers] = CommandCall("handlers")
@@ -189,7 +192,7 @@ class _Site:
         self.ports = cleanup.enter_context(LoopbackAllocator())
 
     def start(self, nodes: Sequence[Node]) -> None:
-        """Start nodes concurrently. If no node is stopped or paused, also wait until every view is current."""
+        """Start nodes concurrently. If no node is stopped or paused, also wait for the cluster to converge."""
         seeds = [node for node in self.nodes if node._agents]
         for node in nodes:
             node._launch([seed for seed in seeds if seed is not node])
@@ -297,7 +300,7 @@ def _make_directory() -> Path:
 
 
 def _environment() -> dict[str, str]:
-    """Return a child process's environment: without agent settings, and able to import this copy of serfmp."""
+    """Return an environment in which subprocesses import this copy of serfmp and inherit no agent settings."""
     # A unit or the image sets these for its own agent.
     directories = (f"{kind}_DIRECTORY" for kind in ("CONFIGURATION", "CREDENTIALS", "LOGS", "RUNTIME", "STATE"))
     ignored = "SERF_", "SERFMP_", "NOTIFY_SOCKET", "LISTEN_FD", *directories

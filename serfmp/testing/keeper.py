@@ -26,7 +26,10 @@ POLL_S: Final = 0.5
 
 
 class Keeper:
-    """Starts the watchdog in its own session, so that signals to the test runner's process group miss it."""
+    """A watchdog process that kills the test agents if the test runner dies.
+
+    The watchdog runs in its own session, so signals to the runner's process group do not reach it.
+    """
 
     def __init__(self, mark: str, directory: Path, environment: Mapping[str, str]) -> None:
         command = [sys.executable, "-P", "-m", __name__, str(os.getpid()), mark, str(directory)]
@@ -42,13 +45,13 @@ class Keeper:
     def keep(self, process: psutil.Process) -> None:
         """Send an agent's PID to the cleanup watchdog.
 
-        The watchdog cannot rely on the agent's environment marker, because setting a process title overwrites it.
+        Searching by environment variable would miss agents, because process titles overwrite the environment.
         """
         if self._process.stdin is not None:
             self._process.stdin.write(f"{process.pid} {process.create_time()}\n".encode())
 
     def dismiss(self) -> None:
-        """Kill the watchdog, so that it does not clean up."""
+        """Kill the watchdog, leaving agents and files untouched."""
         self._process.kill()
         self._process.communicate()
 

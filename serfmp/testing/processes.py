@@ -1,7 +1,8 @@
 """Finds, suspends and kills the processes of an agent.
 
-Only processes below the agent's own process, or with its mark in their environment, are touched, each by its id. psutil
-remembers when a process began, so a process id that was used again is not mistaken for the old process.
+A process belongs to an agent if it descends from the agent, or has the agent's ID in `$SERFMP_TEST_AGENT`. Only those
+processes are signaled, individually by pid. psutil remembers each process's start time, so a reused pid is not mistaken
+for the old process.
 
 A process tree changes while it is read. To catch all of it, stop the root first, because a stopped supervisor starts no
 process, and read the tree until no further process is found.
@@ -70,7 +71,10 @@ def await_end(killed: Collection[psutil.Process]) -> None:
 
 
 def marked(mark: str) -> list[psutil.Process]:
-    """Return the running processes whose `MARK` starts with `mark`. A process title can overwrite that variable."""
+    """Return the running processes whose `MARK` environment variable starts with `mark`.
+
+    Processes that set their title may be missed, because that can overwrite their environment.
+    """
     found = []
     for pid in set(psutil.pids()) - {os.getpid()}:
         with contextlib.suppress(OSError, SystemError, psutil.Error):  # SystemError: psutil 7.2.2 on macOS
