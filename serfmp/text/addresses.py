@@ -51,14 +51,14 @@ def split_host_port(text: str) -> tuple[str, str]:
 def for_lookup(host: str) -> bytes | str:
     """Return a host for `getaddrinfo`, as bytes if possible: a `str` makes Python import its IDNA tables.
 
-    A name with an empty or too long label stays text, for which `getaddrinfo` raises UnicodeError and asks no server.
+    A name with an empty or oversized label stays a `str`, so `getaddrinfo` raises UnicodeError without querying DNS.
     """
     labels = host.removesuffix(".").split(".") if host else ()
     return host.encode() if host.isascii() and all(0 < len(label) <= _LONGEST_LABEL for label in labels) else host
 
 
 def port_number(text: str) -> int:
-    """Return a TCP port given as a number or as the name of a service; 0 if empty. Raise `UserError`."""
+    """Parse a TCP port such as "80" or "http"; "" gives 0. Raise `UserError` if it is unknown or out of range."""
     digits = text[1:] if text.startswith(("-", "+")) else text
     if not digits.isascii() or not digits.isdecimal():
         if not text:

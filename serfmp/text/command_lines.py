@@ -1,6 +1,7 @@
 """Redacts command lines for clients without write access, because arguments can be secrets.
 
-Only the program and the names of files stay. Files are recognized by their form, because looking one up could block.
+Only the program and arguments that look like file paths stay visible. Paths are recognized by a regex, because checking
+the file system could block.
 """
 
 import re
@@ -11,18 +12,18 @@ HIDDEN: Final = "…"
 _WORD: Final = r"""(?:"[^"]*"|'[^']*'|\\.|\S)+"""
 
 _NO_PROGRAM: Final = r"[=<>|;&(`]"
-"""Shell syntax that shows a command's first word is not just a program name, as in `PASSWORD=x`."""
+"""Matches shell syntax in a supposed program name, such as `PASSWORD=x`."""
 
 _NAME: Final = r"[\w./\\@~$-]*"
 _FILE: Final = (
     rf"(?:[A-Z]:)?{_NAME}\.(?:sh|bash|py|rb|pl|php|js|ts|jar|lua|awk|ps1|bat|cmd|json|toml|ya?ml|conf|cfg|ini|log)"
     rf"|(?:~|\.\.?|/(?:bin|sbin|etc|home|opt|root|run|srv|tmp|usr|var))/{_NAME}"
 )
-"""Matches a path with a common extension or directory. A slash is not enough: keys and webhooks can start with one."""
+"""Matches recognizable file paths, which need no redaction. A leading slash alone could begin a secret."""
 
 
 def hide_arguments(command: str) -> str:
-    """Return the program of a command and the files that it names. `HIDDEN` replaces each run of other words."""
+    """Redact a command line: keep the program and file paths, and replace everything else with `HIDDEN`."""
     program, *rest = re.findall(_WORD, command) or [""]
     if re.search(_NO_PROGRAM, program):
         program = HIDDEN

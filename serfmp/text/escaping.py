@@ -22,9 +22,9 @@ _HIDDEN_IN_JSON: Final = rf"[\x80-\x9f{_SEPARATORS}]"
 """Characters to escape in JSON output. The JSON encoder already escapes the C0 controls."""
 
 ESCAPES_LIMIT: Final = 1024
-"""Number of escapes at which a string counts as binary.
+"""A string is treated as binary data if at least this many of its characters need escaping.
 
-Such a string is printed as one ASCII line, which is faster.
+It is then converted to one ASCII line in bulk, which is faster than escaping characters individually.
 """
 
 _SHORT: Final = {
@@ -49,7 +49,7 @@ def visible_lines(text: str) -> str:
 
 
 def distinct_lines(text: str) -> str:
-    r"""Return the text like `visible_lines`, but so that different texts stay different.
+    r"""Escape control characters as `visible_lines` does, but never give two inputs the same output.
 
     Backslashes are doubled where they would look like a part of an escape: the four characters `\xff` become `\\xff`.
     """
@@ -72,7 +72,10 @@ def log_text(text: str) -> str:
 
 
 def json_text(value: object, indent: int | None = None) -> str:
-    """Return JSON with hidden characters other than DEL escaped. Bytes that are not UTF-8 become U+FFFD."""
+    """Encode `value` as JSON that is safe to print on a terminal. Bytes that are not UTF-8 become U+FFFD.
+
+    DEL is the only control character left unescaped in strings.
+    """
     import json
 
     text = json.dumps(value, indent=indent, ensure_ascii=False)

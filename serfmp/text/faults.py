@@ -40,7 +40,7 @@ def faults_of(error: UserError, place: str = "") -> list[Fault]:
 
 @contextmanager
 def at(place: str, faults: list[Fault] | None = None) -> Iterator[None]:
-    """Prefix the faults of a `UserError` in the block with `place`.
+    """Catch validation errors in the block, and prepend `place` to their key paths.
 
     Re-raise them, or append them to `faults` if given.
     """

@@ -21,7 +21,7 @@ _NOT_UTF8: Final = r"[\ud800-\udfff]"
 """Matches surrogates, which represent non-UTF-8 bytes in our strings."""
 
 _PIECE: Final = r"(?s)\\Q.*?(?:\\E|\Z)|\\.|\[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]\\])*+\]|."
-"""A part of an expression: quoted text, an escape, a class of characters, or any other character."""
+"""Matches one token of a regular expression: quoted text, an escape, a character class, or any other character."""
 
 
 CLASSES_LIMIT: Final[Annotated[int, Bound("the expression is invalid")]] = 1024
@@ -42,14 +42,14 @@ class LibraryError(FilterError):
 
 
 class Filter:
-    """A compiled expression."""
+    """A compiled RE2 regex for selecting members."""
 
     __slots__ = ("_program",)
 
     def __init__(self, expression: str, *, anchored: bool = False, memory_limit: int | None = None) -> None:
-        """Compile an expression into at most `memory_limit` bytes. Raise `FilterError`.
+        """Compile a regular expression. Raise `FilterError` if it is invalid or needs over `memory_limit` bytes.
 
-        `anchored` puts it between `^` and `$` without parentheses, as Serf does: `a|b` then means `^a` or `b$`.
+        `anchored` adds `^` and `$` without parentheses, as Serf does: `a|b` then means `^a` or `b$`.
         """
         try:
             import re2  # takes 2 ms and 0.7 MB, and many agents never see a filter
@@ -86,7 +86,7 @@ class Filter:
 
 
 def member_filter(expression: str) -> Filter:
-    """Compile a `members` filter, anchored as in Serf. Raise `UserError` if the expression is invalid."""
+    """Compile a `members` filter as `^expression$`, like Serf. Raise `UserError` if the regex is invalid."""
     try:
         return Filter(expression, anchored=True)
     except FilterError as error:
@@ -94,7 +94,7 @@ def member_filter(expression: str) -> Filter:
 
 
 def whole_filter(expression: str) -> Filter:
-    """Return a filter for whole values: `web|db` does not match `mongodb`. Raise `UserError` if it is invalid."""
+    """Compile a regex that must match in full: `web|db` rejects `mongodb`. Raise `UserError` for invalid syntax."""
     like_serf = member_filter(expression)
     if len(_split_alternatives(expression)) > 1:
         with suppress(FilterError):  # `*a|b` is valid only directly after `^`
@@ -103,7 +103,7 @@ def whole_filter(expression: str) -> Filter:
 
 
 def query_filter(expression: str) -> Callable[[str], bool]:
-    """Return a function that tells whether a query's tag filter matches a value. Raise `FilterError`."""
+    """Compile a query's tag filter into a predicate on tag values. Raise `FilterError` if the filter is invalid."""
     word = expression.removeprefix("^").removesuffix("$")
     if word.isascii() and word.replace("-", "a").replace("_", "a").isalnum():  # as most are; RE2 is slow to load
         if expression.startswith("^"):
@@ -113,7 +113,10 @@ def query_filter(expression: str) -> Callable[[str], bool]:
 
 
 def find_partial_matches(expression: str, matching: Iterable[str]) -> tuple[str, list[str]]:
-    """Return a tag filter anchored with `^` and `$`, and the `matching` values that match only without the anchors."""
+    """Find the values that a regex matches only partially. Return (anchored regex, those values).
+
+    Every value in `matching` must already match `expression`.
+    """
     if expression.startswith("^") or expression.endswith("$"):
         return expression, []  # its author knows anchors
     anchored = f"^({expression})$" if "|" in expression else f"^{expression}$"
@@ -150,7 +153,7 @@ def _split_alternatives(expression: str) -> list[str]:
 
 
 def free_unused() -> None:
-    """Free the compiled expressions that only the cache of RE2 still holds."""
+    """Clear RE2's cache to free compiled expressions that are no longer used."""
     with suppress(ImportError, OSError):
         import re2
 

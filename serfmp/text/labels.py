@@ -1,7 +1,7 @@
 """Converts arbitrary names, such as node names, to valid DNS labels.
 
-A label that differs from its name in more than case ends in a digest of the name. Two names can still get the same
-label, for example `Web` and `web`; the name that differs from the label then gets a `second_label`.
+If a name needs more than lowercasing, a hash of the name is appended. Names can still collide, as `Web` and `web` do.
+In that case, `web` keeps the label because it matches exactly, and `Web` gets a fallback from `second_label`.
 """
 
 from __future__ import annotations

@@ -35,7 +35,10 @@ class Option(msgspec.Struct, frozen=True):
     key: str = ""
     """The configuration key, by default the field's name. A dot denotes nesting, as in `queue.limit`."""
     defaults: Mapping[str, object] = {}
-    """Overrides of the field's default, by form of the object, such as `object` or `render` for a handler."""
+    """Maps a kind of configuration object to the field's default for that kind.
+
+    For example, `{"render": 1}` makes the default 1 for template handlers.
+    """
 
     __hash__ = object.__hash__
 
@@ -65,7 +68,7 @@ def readers(*kinds: type[msgspec.Struct]) -> dict[str, Reader]:
 def build(kind: type[_StructT], found: Mapping[str, object], *forms: str) -> _StructT:
     """Build a struct from the result of `read_object`.
 
-    `forms` are keys of `Option.defaults`, such as `render`, whose defaults apply. Later forms override earlier ones.
+    `forms` are keys into `Option.defaults`, such as "render". Later keys take precedence.
     """
     values: dict[str, object] = {}
     for key, (field, option) in _options(kind).items():
@@ -81,11 +84,10 @@ def read_object(
     required: Iterable[str] = (),
     find_faults: _FindFaults = lambda _found, _given: (),
 ) -> dict[str, object]:
-    """Return the checked values of an object by key, such as `nice` or `queue.limit`. A null counts as a missing key.
+    """Validate a JSON object and return it as a flat dict, with keys such as `queue.limit`. Nulls are dropped.
 
-    Raise `FaultsError` with all mistakes.
-    `find_faults(found, given)` returns the mistakes that concern several keys. `found` has the correct values,
-    and `given` all keys with a value.
+    Raise `FaultsError` listing every mistake. `find_faults(found, given)` checks rules that span several keys: it
+    receives the valid values and the list of non-null keys.
     """
     if not isinstance(value, Mapping):
         raise UserError(f"expected an object, not {describe(value)}")
@@ -114,7 +116,7 @@ def describe(value: object) -> str:
 
 
 def read_text(value: object) -> str:
-    """Return a string after checking that it has no NUL byte. Raise `UserError`, as all readers do."""
+    """Return `value` unchanged. Raise `UserError` if it is not a string, or if it contains a NUL byte."""
     if not isinstance(value, str):
         raise UserError(f"expected a string, not {describe(value)}")
     if "\0" in value:

@@ -29,7 +29,7 @@ class Evidence:
     score: int
     """The agent's Lifeguard health score at the time of the observation; 0 is healthy."""
     late: float
-    """Seconds for which the agent's event loop was delayed at that time."""
+    """The agent's event loop lag during the observation, in seconds."""
     facts: Mapping[str, Any]
 
 
@@ -45,7 +45,7 @@ class History:
 
 
 RELATED_S: Final = 60.0
-"""Maximum seconds between an agent's stall and a suspicion of it, for the stall to be reported as the cause."""
+"""A local stall is blamed for a suspicion of this agent if they occur within this many seconds."""
 
 _SIGNS_OF_LIFE: Final = {
     "refuted": "it was suspected, but refuted the suspicion in time",
@@ -128,7 +128,7 @@ def _cause_of_silence(incident: Sequence[Evidence]) -> str:
 
 
 def sentence(entry: Evidence) -> str:
-    """Return an observation as a sentence."""
+    """Describe one piece of failure detection evidence, such as a missed probe, in a sentence."""
     notes = []
     if entry.score:
         notes.append(f"health score {entry.score}")

@@ -1,4 +1,4 @@
-"""Numbers with their nouns, and shortened lists, for texts that people read."""
+"""Formats counts, such as "3 nodes", and abbreviates long lists."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 def counted(number: int, singular: str, plural: str = "") -> str:
-    """Return `1 member` or `2 members`. Pass `plural` if appending an s is not enough, as for `members have`."""
+    """Format a count, such as `1 member` or `2 members`. Pass `plural` for irregular forms like `entries`."""
     return f"{number} {singular if number == 1 else plural or singular + 's'}"
 
 

@@ -1,6 +1,7 @@
 """Limits on the size of a client's request body, and of the error message returned for it.
 
-Each entry of a body can require a spelling suggestion or compiling a regex, and one event loop serves all clients.
+One event loop serves all clients, so a huge request could stall them all. Each list or map entry can be costly: the
+agent may have to compile a regex or suggest a spelling.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def require_few_entries(body: object) -> None:
 
 
 def first_faults(error: str) -> str:
-    """Return the first `FAULTS_SHOWN` lines of an error, and the number of the others."""
+    """Truncate an error to `FAULTS_SHOWN` lines, noting how many were omitted."""
     lines = error.split("\n")
     if len(lines) <= FAULTS_SHOWN:
         return error
