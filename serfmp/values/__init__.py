@@ -2,18 +2,18 @@
 
 The modules here are pure logic; the `detector`, `worker` and `rpc` packages run in those processes.
 
-See docs/internals/protocol/values.md. A value travels in this order:
+A write passes through these modules (see docs/internals/protocol/values.md):
 
-1. `serfmp.cli.commands.value` or the client sends it to `rpc.commands`. `limits` defines what is valid.
-2. `value_map` gives it a version, and decides which of two writes wins. `detector.retained` owns the map, and
-   `detector.writes` saves a write to disk before it enters the map.
-3. `detector.exchange` spreads it to `detector.peers`, in `messages`. `serfmp.model.doubt` decides whether a map may
-   still lack keys, and `detector.anomalies` reports wrong clocks and keys that may have returned.
-4. `serfmp.detector.hub` publishes the entry (`serfmp.model.values`) to each `serfmp.process.table_copy`. From their
-   copies, `rpc.commands` answers clients and `serfmp.render`, and `serfmp.discovery.consul.kv` and
-   `serfmp.discovery.page.routes` answer HTTP.
-5. `pending_runs` decides which runs of a handler are pending, from the writes in `handled`. `worker.runs` starts them,
-   and `worker.handled_file` stores the successes.
-6. `detector.confirmations` asks the members what they have stored and applied, for a writer that waits.
-   `serfmp.cli.commands.value.verdicts` puts the answer (`serfmp.model.value_status`) into words.
+1. `rpc.commands` receives the write from the CLI or a client. `limits` defines which writes are valid.
+2. `value_map` assigns a version, and resolves conflicts between writes. `detector.writes` saves the write to disk, and
+   then adds it to the in-memory store, which `detector.retained` owns.
+3. `detector.exchange` replicates the write to other members. `detector.peers` tracks those members, and `messages`
+   defines the wire format. `serfmp.model.doubt` decides whether the store may still lack keys. `detector.anomalies`
+   warns about wrong clocks, and about deleted keys that may have reappeared.
+4. `serfmp.detector.hub` publishes the entry to the agent's other processes. Their copies of the store serve reads over
+   RPC (`rpc.commands`) and HTTP (`serfmp.discovery.consul.kv`, `serfmp.discovery.page.routes`).
+5. `pending_runs` decides which handlers must run, and `worker.runs` starts them. `handled` tracks the writes that each
+   handler has processed, and `worker.handled_file` saves that progress to disk.
+6. If the writer waits for replication, `detector.confirmations` polls the members for their progress.
+   `serfmp.cli.commands.value.verdicts` formats the result (`serfmp.model.value_status`) for the operator.
 """

@@ -1,7 +1,8 @@
-"""Which write of each key a handler has handled successfully. `serfmp.values.worker.handled_file` keeps this in a file.
+"""Tracks each handler's progress: for every key, the last write that the handler processed successfully.
 
-An entry outlives its handler and its key: a handler may come back with the next reload, and a key after the loss of the
-agent's map.
+`serfmp.values.worker.handled_file` saves this progress to disk.
+
+Removed handlers and keys are remembered too, because a reload may restore the handler, and a sync may restore the key.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from serfmp.bound import Bound
 from serfmp.model.values import ValueEntry
 
 REMOVED_LIMIT: Final[Annotated[int, Bound("the one that has not run for longest is forgotten", process="worker")]] = 16
-"""Maximum number of removed handlers whose handled values are remembered."""
+"""Maximum number of removed handlers for which the agent remembers which values they processed."""
 
 ABSENT_LIMIT: Final[Annotated[int, Bound("the one that was handled first is forgotten", process="worker")]] = 8192
-"""Maximum number of handled keys remembered per handler that are no longer in the key-value store."""
+"""Maximum number of keys that each handler remembers after they disappear from the key-value store."""
 
 Digests = dict[str, dict[str, bytes]]
-"""The hash of the last handled write, by identity of the handler and key. Ordered oldest first."""
+"""The last write that each handler processed, as `{handler identity: {key: hash}}`, oldest first."""
 
 
 class HandledWrites:
@@ -31,7 +32,7 @@ class HandledWrites:
         self.digests: Digests = {}
 
     def last(self, identity: str, key: str) -> bytes | None:
-        """Return the hash of the last write of a key that a handler has handled."""
+        """Return the hash of the write that the handler `identity` last processed for `key`."""
         return self.digests.get(identity, {}).get(key)
 
     def add(self, identity: str, entry: ValueEntry) -> None:
@@ -50,9 +51,9 @@ class HandledWrites:
             del self.digests[other]
 
     def merge(self, other: Digests) -> None:
-        """Merge another file's handled writes.
+        """Merge previously saved handler progress into this object.
 
-        In a conflict, a key's current write wins, so `entries` must be loaded.
+        Load the key-value store first, because conflicts are resolved by comparing with its current entries.
         """
         for identity, digests in other.items():
             own = self.digests.setdefault(identity, {})

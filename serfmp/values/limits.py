@@ -1,4 +1,4 @@
-"""Limits on writes: key syntax, sizes, and how far a version may be ahead of the clock."""
+"""The key-value store's limits: key syntax, sizes, and how far in the future a write's timestamp may be."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAP_LIMIT: Final[Annotated[int, Bound("a write that adds bytes is refused")]] = 
 """Maximum total bytes of all values in the key-value store, excluding keys."""
 
 CLOCK_TOLERANCE: Final = 60_000
-"""Milliseconds by which a version may be ahead of the local clock without a warning."""
+"""Milliseconds that a write's timestamp may lie in the future without a warning."""
 
 _PART: Final = r"(?!\.\.?(?:/|\Z))[A-Za-z0-9_.:@+-]+"
 _KEY: Final = rf"(?!-){_PART}(?:/{_PART})*"
@@ -40,7 +40,7 @@ def validate_key(key: str) -> None:
 
 
 def describe_lead(milliseconds: int) -> str:
-    """Return how far a version is ahead of the clock, such as `3 hours in the future`."""
+    """Describe a timestamp that is `milliseconds` ahead of the local clock, such as `3 hours in the future`."""
     minutes = round(milliseconds / 60_000)
     for unit, length in ("day", 24 * 60), ("hour", 60):
         if minutes >= 2 * length:

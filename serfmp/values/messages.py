@@ -13,26 +13,32 @@ from serfmp.wire.msgpack_raw import Decoded, flag, integer, items, pack, raw, re
 
 VALUES_TYPE: Final = 64
 HASH_SIZE: Final = 8
-"""Bytes of the hash of an entry."""
+"""Size in bytes of the hash that identifies a key-value entry."""
 
 Write = tuple[str, int, str, bytes | None] | tuple[str, int, str, bytes | None, str]
-"""An entry as it is sent: key, version, writer, the value or None for a tombstone, and user and host if known."""
+"""The wire format of a key-value entry: `(key, version, writer, value)`, optionally followed by `USER@HOST`.
+
+The value is None for a deleted key.
+"""
 
 _version: Final = integer(1, 2**63 - 1)
 
 
 class SyncState(IntEnum):
-    """Whether the sender has synced its map with a peer."""
+    """Whether the sender of a message has synced its key-value store with a peer."""
 
     SURE = 0
     OLD = 1
-    """The sender has not synced since it started, but its map was complete earlier."""
+    """The sender's key-value store was once complete, but has not been synced since the sender started."""
     PARTIAL = 2
     """The sender started without entries, and has not synced yet."""
 
 
 class ValuesDigest(msgspec.Struct, frozen=True):
-    """The sum of the hashes of the sender's entries, modulo 2^64, with new entries that fit into the packet."""
+    """A gossip message with the store's checksum and as many new entries as fit.
+
+    `total` is the sum of all entry hashes, modulo 2^64.
+    """
 
     sender: str
     total: int
@@ -62,18 +68,21 @@ class ValuesEntries(msgspec.Struct, frozen=True):
 
 
 class ValuesStatusRequest(msgspec.Struct, frozen=True):
-    """Asks whether the receiver has stored this write of a key, or a superseding write. Its wire kind is `check`."""
+    """A message that asks whether a peer has stored a given write or a newer one. Its wire name is `check`."""
 
     sender: str
     key: str
     version: int
     digest: bytes
     wants_status: bool = False
-    """Whether the answer should be a `ValuesStatus`. Version 0.2.0 ignores this."""
+    """Whether to reply with a detailed `ValuesStatus` instead of a `ValuesConfirm`. Version 0.2.0 ignores this flag."""
 
 
 class ValuesConfirm(msgspec.Struct, frozen=True):
-    """The positive reply to a `ValuesStatusRequest` from or to version 0.2.0. It has no negative form."""
+    """Confirms that a write is stored. Used instead of `ValuesStatus` when either side runs version 0.2.0.
+
+    There is no negative reply: a peer that lacks the write stays silent.
+    """
 
     sender: str
     key: str
@@ -97,7 +106,7 @@ ValuesMessage = ValuesDigest | ValuesHave | ValuesEntries | ValuesStatusRequest 
 
 
 def hash_write(write: Write) -> bytes:
-    """Return the hash of an entry. Its key must be ASCII without NUL."""
+    """Hash a key-value write. Its key must be ASCII without NUL."""
     key, version, writer, value = write[:4]
     name = writer.encode("utf-8", "surrogateescape")
     head = b"".join((key.encode(), b"\0", version.to_bytes(8, "big"), len(name).to_bytes(4, "big"), name))
@@ -127,7 +136,10 @@ def encode_values(message: ValuesMessage) -> bytes:
 
 
 def decode_values(data: bytes) -> ValuesMessage | None:
-    """Decode a message with its type byte. Return None for an unknown kind. Raise `WireError`."""
+    """Decode a key-value message, or return None if its kind is unknown.
+
+    `data` starts with the Serf type byte. Raise `WireError` if the message is malformed.
+    """
     get = read_record(memoryview(data)[1:]).get
     sender, kind = text(get(b"From")), text(get(b"Kind"))
     sync_state = SyncState(min(u64(get(b"Standing")), SyncState.PARTIAL))

@@ -1,13 +1,13 @@
-"""Tracks and orders the pending runs of a `value:PREFIX` handler, and reports its progress on each write.
+"""Decides which key a `value:PREFIX` handler processes next, and reports the handler's progress on each write.
 
-Values are state, not history. A run is *pending* for each matching key whose current entry the handler has not handled
-(`serfmp.values.handled`). So a newcomer handles all keys, and versions in between are skipped.
+A run is *pending* for each matching key whose latest value the handler has not yet processed (`serfmp.values.handled`).
+So a new handler runs for all keys, and overwritten values are skipped. A failed run is retried with backoff, without
+delaying other keys.
 
-A key whose run fails is retried with backoff, and does not delay other keys. An *old delete* is the delete of a key
-which the handler has never handled. There may be thousands, and they arrive first, so they wait until the agent has
-synced its map and the handler has nothing else to do.
+An *old delete* is the deletion of a key that the handler has never processed. A sync can deliver thousands of these
+ahead of the live values. They are therefore postponed until the store is synced and the handler is idle.
 
-A write whose run the operator has cancelled is not handled, but has no pending run either.
+If the operator cancels a run, the write still counts as unprocessed, but is not retried.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class _Failure:
 
 
 class PendingRuns:
-    """The keys for which one handler may have a pending run. `entries` is the current map."""
+    """Tracks the keys that one handler may still have to process. `entries` is the live key-value store."""
 
     def __init__(self, spec: HandlerSpec, entries: Mapping[str, ValueEntry], handled: HandledWrites) -> None:
         self.spec = spec
@@ -50,10 +50,10 @@ class PendingRuns:
         self._old_deletes: dict[str, None] = {}
         self._failures: dict[str, _Failure] = {}
         self.cancelled: set[bytes] = set()
-        """The hashes of the writes whose runs were cancelled."""
+        """The hashes of the key-value writes for which the operator cancelled this handler."""
 
     def queue_all(self, ordered: Iterable[ValueEntry]) -> None:
-        """Replace the queue with the keys of `ordered`, except failed keys, which keep their retry backoff."""
+        """Refill the queue from `ordered`, skipping keys that are waiting for a retry."""
         self._due = dict.fromkeys(entry.key for entry in ordered if entry.key not in self._failures)
 
     def queue(self, key: str) -> None:
@@ -62,7 +62,10 @@ class PendingRuns:
         self._due[key] = None
 
     def take_next(self, *, is_sure: bool) -> ValueEntry | None:
-        """Return the entry for the next run, if one is due. `is_sure`: whether the agent has synced its map."""
+        """Dequeue the next key-value entry for the handler to process, or return None if none is ready.
+
+        Deletions of keys that the handler never processed wait until the store is synced (`is_sure`).
+        """
         while self._due:
             entry = self._take_pending(self._due)
             if entry is None:
@@ -78,21 +81,21 @@ class PendingRuns:
         return None
 
     def list_queued(self) -> list[str]:
-        """Return the keys whose run is due."""
+        """Return the keys that are queued for the handler to process."""
         return [key for key in self._due | self._old_deletes if self._is_pending(self._entries.get(key))]
 
     def cancel(self, kept: Collection[str] = ()) -> None:
-        """Cancel the runs for all current entries, except for those with the `kept` keys."""
+        """Make the handler skip every write that it has not processed yet. Keys in `kept` are not affected."""
         unhandled = [entry for key, entry in self._entries.items() if key not in kept and not self._is_handled(entry)]
         self.cancelled = {entry.digest for entry in unhandled if self.spec.runs(ValueChanged(entry))}
 
     def list_cancelled(self) -> list[str]:
-        """Return the keys whose current entry is not handled, because its run was cancelled."""
+        """Return the keys whose latest write remains unprocessed because the operator cancelled the handler."""
         entries = self._entries.values() if self.cancelled else ()
         return [entry.key for entry in entries if entry.digest in self.cancelled and not self._is_handled(entry)]
 
     def note_failure(self, key: str, report: str) -> float:
-        """Record that the run for the current entry failed. Return the seconds after which to `queue` the key."""
+        """Record that the handler failed to process `key`, and return the seconds to wait before retrying."""
         last = self._failures.get(key)
         pause = FIRST_PAUSE if last is None else doubled(last.pause, LONGEST_PAUSE)
         self._failures[key] = _Failure(pause, report)
@@ -136,7 +139,10 @@ def in_handling_order(entries: Iterable[ValueEntry]) -> list[ValueEntry]:
 
 
 def public_name(spec: HandlerSpec) -> str:
-    """Return what other members may learn about a handler. Its command may contain secrets."""
+    """Return a name for the handler that is safe to show to other members.
+
+    It omits the command, which may be secret.
+    """
     return f"handler {spec.name}" if spec.name else "a handler"
 
 

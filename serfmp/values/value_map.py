@@ -1,17 +1,19 @@
-"""The key-value map, and the rules by which all members arrive at the same map.
+"""The in-memory key-value store, and the last-write-wins rules that make all members converge.
 
-For each key, the entry with the highest rank wins: version, then hash. So the result of merges depends neither on their
-order nor on repetitions. A new version is the clock in milliseconds, but above the version that the writer knows. A
-write therefore replaces what its writer saw, and clocks decide only between writes that did not see each other.
+For each key, the entry with the highest version wins, and the hash breaks ties. So entries can be merged in any order,
+any number of times. A write's version is the current time in milliseconds, raised if needed to exceed the key's
+previous version. A write therefore always replaces the value that its writer saw, and clocks matter only for concurrent
+writes.
 
-A delete is a write of a tombstone. Tombstones never expire by time, because a member may be away for any time. The
-tombstones with the lowest rank are dropped when there are too many. A new tombstone gets a version that ranks it among
-the newest `TOMBSTONES_LIMIT / 2`; otherwise a writer with a slow clock would drop its own tombstone first, and the key
-would return. It is not placed above all others, because one tombstone of a fast clock would then date every later
-delete in the future.
+Deleting a key writes a tombstone. Tombstones have no expiry time, because a member may be offline indefinitely.
+Instead, the oldest are dropped when there are too many.
 
-Writes must keep the map within its limits. Merges may exceed them `MERGE_FACTOR` times, because both sides of a
-partition may have filled their maps.
+A tombstone from a slow clock could look oldest and be dropped immediately, resurrecting its key. So its version is
+raised to rank among the newest `TOMBSTONES_LIMIT / 2`. Raising it above all others would let one fast clock push every
+later deletion into the future.
+
+Local writes must keep the store within its limits. Entries from peers may grow it to `MERGE_FACTOR` times those limits,
+because both sides of a partition may have filled their stores.
 """
 
 from __future__ import annotations
@@ -37,10 +39,13 @@ MERGE_FACTOR: Final[
 """Maximum factor by which entries from peers may grow the key-value store beyond its key and size limits."""
 
 WRITER_LIMIT: Final = 128
-"""Maximum characters of an entry's `writer` and `by`. Longer ones are cut, but a peer's long `writer` is rejected."""
+"""Maximum length of the node name, and of the `USER@HOST`, that identify a write's author.
+
+Longer strings are truncated, except that a peer's entry with an overlong node name is rejected.
+"""
 
 FUTURE_LIMIT: Final = 100 * 365 * 86400 * 1000
-"""Maximum milliseconds that a version may be ahead of the local clock. This leaves room for later versions."""
+"""Maximum milliseconds that a write's timestamp may lie in the future. The limit prevents overflow."""
 
 PART_BYTES: Final = 256 * 1024
 """Maximum number of bytes of values in one message."""
@@ -50,7 +55,7 @@ PART_ENTRIES: Final = 256
 
 
 def read_entry(write: Write, clock: int) -> ValueEntry:
-    """Validate a wire tuple and convert it to an entry. `clock` is in milliseconds. Raise `UserError`."""
+    """Convert a received write to an entry. Raise `UserError` if it is invalid. `clock` is in epoch milliseconds."""
     key, version, writer, value = write[:4]
     validate_key(key)
     if value is not None and len(value) > VALUE_LIMIT:
@@ -98,7 +103,7 @@ class ValueMap:
     def __init__(self, saved: Iterable[ValueEntry], on_change: Callable[[str, ValueEntry | None], None]) -> None:
         self.entries: dict[str, ValueEntry] = {}
         self.total = 0
-        """Sum of the hashes of all entries. Members with equal sums agree."""
+        """The store's checksum: the sum of all entry hashes."""
         self.size = 0
         """Bytes of all values."""
         self._tombstones: list[tuple[int, bytes, str]] = []
@@ -150,7 +155,7 @@ class ValueMap:
         return self.put(entry)
 
     def put(self, entry: ValueEntry) -> bool:
-        """Add an entry unless ours is equal or supersedes it, ignoring the size limits. Return whether it was added."""
+        """Store `entry` unless it is outdated, and return whether it was stored. Size limits are not enforced."""
         if not self.is_news(entry):
             return False
         self._remove(entry.key)
@@ -163,7 +168,10 @@ class ValueMap:
         return True
 
     def _validate_room(self, entry: ValueEntry, factor: int) -> None:
-        """Raise `UserError` if an entry adds a key or bytes beyond the limits. A map that is too full can shrink."""
+        """Raise `UserError` if `entry` would grow the store beyond `factor` times its limits.
+
+        Shrinking is always allowed.
+        """
         known = self.entries.get(entry.key)
         is_added = entry.value is not None and (known is None or known.value is None)
         if is_added and self.key_count >= factor * KEYS_LIMIT:

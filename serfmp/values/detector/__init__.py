@@ -1,1 +1,1 @@
-"""The key-value store in the detector. `retained` connects the other modules to the core. This package does no I/O."""
+"""The detector process's key-value logic, which does no I/O. The entry point is the `retained` module."""

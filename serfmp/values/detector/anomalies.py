@@ -1,10 +1,11 @@
-"""Warns about entries that win a merge although the operator probably did not intend them to.
+"""Warns about two kinds of suspicious entries in the key-value store.
 
-* A version in the future comes from a wrong clock. Until that time it wins over every write that has not seen it.
-* An unknown key that is older than all tombstones may have been deleted, and its tombstone dropped, while the member
-  that brings it was away.
+* An entry dated in the future points to a wrong clock. It overrides all concurrent writes until that date.
+* A newly received key that is older than every tombstone may be a deleted key coming back. Its sender may have been
+  offline for so long that the cluster has forgotten the deletion.
 
-Both are merged all the same: members that refused them by their own clocks or tombstones would never agree.
+Both kinds are still accepted. Clocks and tombstones differ between members, so rejecting such entries would keep the
+stores from converging.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ LOG_INTERVAL: Final = 60.0
 """Minimum seconds between two warnings of one kind."""
 
 REVIVED_LIMIT: Final[Annotated[int, Bound("further ones are only counted", "serfmp.values.revived")]] = 32
-"""Maximum number of possibly resurrected deleted keys that `serfmp doctor` lists."""
+"""Maximum number of keys that `serfmp doctor` lists as having possibly reappeared after they were deleted."""
 
 
 class Anomalies:
@@ -63,7 +64,7 @@ class Anomalies:
             self._context.log("WARN", "agent", f"Member {sender} may resurrect deleted keys: {cause}")
 
     def stats(self) -> dict[str, str]:
-        """Return the statistics that describe suspicious entries; empty without such entries."""
+        """Return statistics about future-dated writes and possibly resurrected keys, if there are any."""
         self._future = {key: entry for key, entry in self._future.items() if self._is_future(entry)}
         stats = {"values_revived": ", ".join(sorted(self._revived))} if self._revived else {}
         if self._future:

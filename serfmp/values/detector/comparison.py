@@ -1,12 +1,10 @@
-"""Decides whether the agent has *compared* (synced) its key-value map with a peer, and publishes its `ValuesDoubt`.
+"""Decides whether the local key-value store has synced (*compared*) with a peer, and publishes a `ValuesDoubt`.
 
-The agent has compared once it has received everything that a peer had at one moment. An equal hash sum proves that, and
-so does a *have*, a peer's list of hashes, whose entries have all arrived. The agent then counts as synced
-(`serfmp.model.doubt`) until it stops, even in a partition.
+The store is synced once it holds everything that a peer had at some moment: either their checksums match, or every
+entry that the peer listed has arrived. It then counts as synced until the agent stops, even in a partition.
 
-A peer that began without entries and has not compared either is no evidence: two new nodes would agree that there are
-no values. But in a new cluster all peers are like that, so agreement with all of them, or with `WITNESSES` of them, is
-enough.
+Matching a peer that started empty and is itself unsynced proves nothing: two new nodes would agree that there are no
+values. But a new cluster has only such peers, so matching all of them, or `WITNESSES` of them, is enough.
 """
 
 from __future__ import annotations
@@ -26,20 +24,26 @@ from serfmp.values.messages import SyncState, ValuesDigest, ValuesHave, Write, h
 from serfmp.values.value_map import ValueMap
 
 PROBE_INTERVAL: Final = 2.0
-"""Seconds between `ValuesHave` messages from an unsynced agent. They work without UDP, and with 0.2.0 peers."""
+"""Seconds between attempts to sync the key-value store over TCP, until the first sync succeeds.
+
+Gossip alone is not enough if UDP is blocked or the peers run version 0.2.0.
+"""
 
 UNKNOWN_HASH: Final = (1).to_bytes(8, "big")
-"""A hash that no peer has. Adding it to a `ValuesHave` makes the peer reply with its own, even if the maps match."""
+"""A fake entry hash that makes a peer think it lacks a key-value entry.
+
+Adding it to a `ValuesHave` forces the peer to reply with its list of hashes, even if both stores are identical.
+"""
 
 WITNESSES: Final = 16
-"""Number of peers that must also lack a complete map before the agent concludes that a large cluster is new."""
+"""Number of never-synced peers needed to conclude, after `WITNESS_TIME`, that a large cluster is new."""
 
 WITNESS_TIME: Final = 10.0
-"""Seconds to keep looking for a peer with a complete map before concluding that a large cluster is new."""
+"""Seconds to search for a peer with a complete key-value store before assuming that a large cluster is new."""
 
 
 class Comparison:
-    """Tracks whether the agent's map has synced with a peer's. The owner calls `judge` at the end of each batch."""
+    """Tracks whether the local key-value store has synced with a peer. Call `judge` after processing input."""
 
     def __init__(
         self,
@@ -58,9 +62,12 @@ class Comparison:
         self._has_compared = sync_state is SyncState.SURE
         self._is_partial = sync_state is SyncState.PARTIAL
         self._awaited: set[bytes] = set()
-        """Hashes of the entries still awaited from the last `ValuesHave` of a peer with a complete map."""
+        """Hashes of the entries that must still arrive to complete the initial sync."""
         self._witnesses: set[str] = set()
-        """Peers that suggest a new cluster: their maps were never complete, and this agent has all their entries."""
+        """Peers that have never synced either, and have no new entries to offer.
+
+        If the agent finds only such peers, it assumes that the cluster is new.
+        """
         self._believe_at = math.inf
         self._probe_at = math.inf
         self._timer = NO_TIMER
@@ -71,9 +78,9 @@ class Comparison:
     # --- evidence -----------------------------------------------------------------------------------------------------
 
     def note_digest(self, digest: ValuesDigest) -> None:
-        """Check whether a peer's digest proves that our map is synced.
+        """Count a peer's matching checksum as evidence that the local store is synced.
 
-        If our map is synced and the peer's is not, send the peer our digest.
+        Once synced, reply to unsynced peers with the local checksum.
         """
         if not self._has_compared and digest.total == self._values.total:
             self._note_equal(digest.sender, digest.sync_state)
@@ -82,7 +89,7 @@ class Comparison:
             self._exchange.send_digest([digest.sender])
 
     def note_have(self, have: ValuesHave) -> None:
-        """Use a peer's hash list as evidence that we are synced, now or once the missing entries have arrived."""
+        """Compare a peer's entry hashes with the local store, to find which entries the initial sync still needs."""
         if self._has_compared:
             return
         lacking = have.split() - {UNKNOWN_HASH, *(entry.digest for entry in self._values.entries.values())}
@@ -92,7 +99,7 @@ class Comparison:
             self._awaited = lacking
 
     def note_entries(self, writes: Iterable[Write]) -> None:
-        """Mark awaited entries as received, even if they lost the merge or were rejected."""
+        """Count received entries toward completing the initial sync, even if they were outdated or rejected."""
         if self._awaited:
             self._awaited -= {hash_write(write) for write in writes if write[0].isascii()}
             self._has_compared |= not self._awaited
@@ -115,7 +122,7 @@ class Comparison:
     # --- the verdict --------------------------------------------------------------------------------------------------
 
     def judge(self) -> None:
-        """Publish any change in whether the map may lack keys, and keep contacting peers until it is synced."""
+        """Update and publish the store's sync state, and keep contacting peers until it is synced."""
         if self._has_compared and self._exchange.sync_state is SyncState.SURE:
             return
         context = self._context

@@ -1,11 +1,11 @@
-"""Finds out where a write is stored and applied, for `-wait`, `-wait-applied` and `serfmp value status`.
+"""Tracks which members have stored and applied a write, for `-wait`, `-wait-applied` and `serfmp value status`.
 
-In each gossip interval the node sends a *status request* to the peers that have not reached the goal. A peer answers
-with its *status*, which counts as stored only when its file has the write or one that wins over it. The requests carry
-no value and cause no transfer: in a large cluster, all peers would fetch the value from the writer at once.
+In each gossip interval, the node sends a *status request* to the peers that have not reached the requested `Goal`. A
+write counts as stored once it, or a newer write to the same key, is on the peer's disk. Status requests never trigger
+replication, because all peers would then fetch the value from the writer simultaneously.
 
-Failed members are reported, but not waited for. While the agent's view may be stale they do count, because the agent
-itself may be partitioned: a wait then succeeds only once a majority has the write.
+Failed members are reported, but not waited for. However, an agent whose view may be stale could itself be partitioned.
+It reports success only once a majority of all members, including the failed ones, has the write.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ class _Wait(msgspec.Struct):
     deadline: float
     answers: dict[str, MemberValue] = msgspec.field(default_factory=dict)
     done: set[str] = msgspec.field(default_factory=set)
-    """Members that need not be asked again."""
+    """Members that have given their final answer about the write."""
 
     def add(self, answer: MemberValue) -> None:
-        """Store a member's answer. Ignore late answers from members that already reached the goal."""
+        """Record a member's status for the write, unless its final answer is already known."""
         if answer.node not in self.done:
             self.answers[answer.node] = answer
             is_pending = self.goal is Goal.APPLIED and answer.state in {ValueState.PENDING, ValueState.FAILED}
@@ -57,8 +57,8 @@ class _Wait(msgspec.Struct):
 class Confirmations:
     """Tracks clients that wait for a write to replicate, and answers peers' status requests.
 
-    `find_unseen()` returns former members that the agent has not reached, and why it may not know its cluster.
-    `is_sure()` returns whether the agent has a current view of the cluster.
+    The `find_unseen` callback returns `(members not reached since the restart, warning)`. A warning means that more
+    members may be missing. The `is_sure` callback returns whether the agent's cluster view is current.
     """
 
     def __init__(
@@ -83,7 +83,10 @@ class Confirmations:
     # --- asking -------------------------------------------------------------------------------------------------------
 
     def request(self, id: RequestId, request: AwaitValueRequest) -> None:
-        """Start polling the members until a write reaches the requested goal or times out. Raise `UserError`."""
+        """Start polling members for a write's status.
+
+        Raise `UserError` for an invalid key or too many waiting clients.
+        """
         validate_key(request.key)
         if len(self._waits) >= WAITS_LIMIT:
             raise UserError(
@@ -104,7 +107,10 @@ class Confirmations:
         context.timers.at(min(wait.deadline, context.now + context.profile.gossip_interval), lambda: self._ask(id))
 
     def _try_to_end(self, id: RequestId, wait: _Wait) -> bool:
-        """Answer a request if it has reached its goal or its deadline. Return whether it has."""
+        """Reply to a waiting client if its write is confirmed or its wait timed out.
+
+        Return whether a reply was sent.
+        """
         own, is_late = self._examine(wait.asked), self._context.now >= wait.deadline
         # The local state is always the present one, even if it has reached the goal before.
         wait.done.discard(own.node)
@@ -138,7 +144,7 @@ class Confirmations:
         return ValueStatus(wait.asked.version, tuple(members[name] for name in sorted(members)), doubt)
 
     def receive_answer(self, message: ValuesConfirm | ValuesStatus) -> None:
-        """Record a peer's answer, and complete any wait for which it was the last one missing."""
+        """Record a peer's status for a write, and answer waiting clients once all peers have confirmed."""
         if isinstance(message, ValuesStatus):
             answer = MemberValue(
                 message.sender, message.is_stored, ValueState.read(message.state), _cut(message.detail)
@@ -160,7 +166,7 @@ class Confirmations:
         self._handled.update((key, row) for key, row in request.keys.items() if key in self._values.entries)
 
     def forget(self, key: str) -> None:
-        """Drop the handler progress of a key that was removed from the map."""
+        """Forget whether handlers have applied `key`, which was removed from the store."""
         self._handled.pop(key, None)
 
     def receive_status_request(self, asked: ValuesStatusRequest) -> None:

@@ -1,13 +1,15 @@
-"""Brings the maps of all peers into agreement (docs/internals/protocol/values.md).
+"""Keeps the key-value stores of all members in sync (docs/internals/protocol/values.md).
 
-After a change a node sends *digests* to a few peers, immediately and in the next gossip intervals. A digest has the sum
-of the map's entry hashes, and the new entries that fit into the packet. So small values spread as fast as events.
+After a change, a node sends a `ValuesDigest` to a few peers, immediately and in the next gossip intervals. The digest
+holds the store's checksum and as many new entries as fit in the packet, so small values spread as fast as events.
+Another digest every `DIGEST_PERIOD` makes up for lost messages.
 
-A node whose sum differs after the merge sends its *have*, the hashes of its entries, by TCP. The peer sends the entries
-that are not listed, and its own have if it lacks some. One digest in `DIGEST_PERIOD` repairs whatever was lost.
+If the receiver's checksum still differs after merging those entries, it sends a list of its entry hashes (`ValuesHave`)
+over TCP. The peer replies with the entries missing from that list. If the peer lacks entries too, it also sends its own
+hash list.
 
-A node sends at most one have in `HAVE_INTERVAL`, so that a newcomer gets the map once and not from every peer. Peers
-with different sums are queued, and skipped if the local sum has come to match theirs.
+A node sends at most one hash list per `HAVE_INTERVAL`, so that a new member downloads the store only once. Other peers
+with different checksums wait in a queue, and are skipped if the checksums match by their turn.
 """
 
 from __future__ import annotations
@@ -29,16 +31,16 @@ from serfmp.wire.messages import User, encode
 from serfmp.wire.msgpack_raw import pack
 
 DIGEST_PERIOD: Final = 10.0
-"""Seconds between the periodic map digests that a node sends to a random peer."""
+"""How often, in seconds, a node sends the checksum of its key-value store to a random peer."""
 
 REPEATS: Final = 3
-"""Number of gossip intervals in which a change is sent again."""
+"""How many extra times a key-value change is gossiped."""
 
 PROMPT_INTERVAL: Final = 0.1
-"""Minimum seconds between two rounds of digests. Without it, a burst of writes multiplies the packets of every node."""
+"""Minimum seconds between gossip rounds for key-value changes, so that a burst of writes cannot flood the network."""
 
 HAVE_INTERVAL: Final = 1.0
-"""Minimum seconds between the `ValuesHave` messages that a node sends because a peer's map differs."""
+"""Minimum seconds between the full syncs that a node starts when a peer's key-value checksum differs from its own."""
 
 DIFFERENCES_LIMIT: Final[Annotated[int, Bound("the oldest waits for a later digest")]] = 4
 """Maximum number of peers queued for a key-value sync because their maps differ."""
@@ -55,7 +57,7 @@ TRANSFERS_LIMIT: Final[
 class _Difference(NamedTuple):
     peer: str
     is_reply: bool
-    """Whether our `ValuesHave` to this peer is a reply to the peer's own."""
+    """Whether the peer started this sync by sending its entry hashes."""
 
 
 class ValueExchange:
@@ -78,11 +80,11 @@ class ValueExchange:
         self._news: dict[str, int] = {}
         """For each changed key, how many more gossip rounds should carry its entry. The newest is last."""
         self._rounds = 0
-        """Number of remaining gossip rounds in which to send the map's digest."""
+        """How many more gossip rounds should carry the key-value store's checksum."""
         self._round_timer = self._have_timer = NO_TIMER
         self._next_prompt = self._next_have = -math.inf
         self._differences: dict[int, _Difference] = {}
-        """The peers to sync with, keyed by their map's hash sum, which differed from ours. The newest is last."""
+        """The peers to sync with, keyed by the checksum of their store, oldest first."""
         self._transfers: set[str] = set()
         """The peers to which entries are being sent."""
         self.sync_state = SyncState.SURE
@@ -92,9 +94,9 @@ class ValueExchange:
     # --- digests ------------------------------------------------------------------------------------------------------
 
     def spread(self, key: str = "") -> None:
-        """Gossip the map's digest promptly, then `REPEATS` more times.
+        """Gossip the key-value store's checksum promptly, then `REPEATS` more times.
 
-        Include the entry of `key` if it fits the packet.
+        Include the latest write to `key` if it fits.
         """
         if key:
             self._news.pop(key, None)  # so that the key moves to the end
@@ -118,7 +120,7 @@ class ValueExchange:
             self._round_timer = context.after(context.profile.gossip_interval, self._send_round)
 
     def send_digest(self, names: list[str]) -> None:
-        """Send these peers a `ValuesDigest` of the local map."""
+        """Send the named peers the key-value store's checksum, with as many recent writes as fit."""
         bare = ValuesDigest(self._own, self._values.total, (), self.sync_state)
         # The header of a list of more than 15 entries has two more bytes.
         room = self._gossip.message_limit - len(encode(User(encode_values(bare)))) - 2
@@ -137,7 +139,7 @@ class ValueExchange:
         self._peers.send_packet(names, replace(bare, entries=tuple(writes)))
 
     def receive_digest(self, digest: ValuesDigest) -> None:
-        """Merge the entries of a digest, and compare the maps if they still differ."""
+        """Merge the entries that a peer gossiped, and schedule a full sync if the checksums still differ."""
         # First, because the entries in the packet are often all that made the sums differ.
         self._merge(digest.entries, digest.sender)
         self._note_difference(digest.total, digest.sender, is_reply=False)
@@ -168,7 +170,10 @@ class ValueExchange:
         self.send_have(difference.peer, is_reply=difference.is_reply)
 
     def send_have(self, peer: str, *, is_reply: bool = False, extra: bytes = b"") -> None:
-        """Send a peer the hashes of all entries. An unknown `extra` hash makes the peer reply with its own list."""
+        """Send a peer the hashes of all local entries, to request any missing entries.
+
+        Pass a fake hash as `extra` to make the peer send its hashes too.
+        """
         self._context.count("serfmp.values.comparisons")
         hashes = b"".join(entry.digest for entry in self._values.entries.values())
         self._peers.send_stream(peer, ValuesHave(self._own, hashes + extra, is_reply, self.sync_state))

@@ -1,7 +1,7 @@
-"""The other live members with orchestration, and the only way to send them messages about values.
+"""Tracks the other live members that replicate the key-value store, and sends messages to them.
 
-Agents of Serf log a warning for each such message. So a message goes only to the address in the member table, and only
-if the member has the orchestration tag at that moment.
+Serf agents log a warning for each key-value message. So send only through this module, which checks the recipient's
+current address and orchestration tag.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ class ValuePeers:
         self._places: dict[str, int] = {}
         """Index of each name in `names`."""
         self.failed: set[str] = set()
-        """The members with orchestration that have failed."""
+        """The failed members that normally replicate the key-value store."""
         for row in members:
             self.update(row.name)
 
     def update(self, name: str) -> bool:
-        """Follow a change of the member table. Return whether this member has become a peer."""
+        """Update the list of replication peers after member `name` changed. Return whether it was added."""
         row = self._members.get(name)
         self.failed.discard(name)
         if row is not None and row.status is MemberStatus.FAILED and self._keeps_values(row):
@@ -76,7 +76,7 @@ class ValuePeers:
             self._context.send(endpoint, encoded)
 
     def send_stream(self, name: str, message: ValuesMessage, ended: Callable[[bool], None] = lambda _ok: None) -> None:
-        """Send a message by TCP. `ended` gets whether it was written."""
+        """Send a message over TCP, then call `ended` with True on success or False on failure."""
         endpoint = self.endpoint(name)
         if endpoint is None:
             ended(False)

@@ -1,10 +1,10 @@
 """The detector's key-value store: creates its components, and routes messages, requests and changes between them.
 
-Each change of the map goes to the journal, to the consumers' table, to the file and to the peers. A killed detector
-continues from the journal, and a restarted agent from the file.
+Each change is journaled, published to the agent's other processes, saved in a state file and gossiped. A killed
+detector continues from the journal, and a restarted agent from the file.
 
-Messages from non-peers are ignored. An agent that was started alone at the address of a former member therefore stays
-empty until it joins.
+Only messages from live members that replicate the store are accepted. This keeps the data from leaking into an
+unrelated agent that reuses a former member's address.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from serfmp.values.detector.writes import VALUES_FILE, ValueWrites, is_partial_f
 from serfmp.values.value_map import ValueMap, read_entry
 
 REFUSED_LOG_INTERVAL: Final = 60.0
-"""Minimum seconds between two warnings about refused entries. Peers offer them again with each comparison."""
+"""Minimum seconds between warnings about rejected entries, which peers resend on every sync."""
 
 
 class SavedValues(Struct):
@@ -42,7 +42,7 @@ class SavedValues(Struct):
 
     value: dict[str, ValueEntry] = {}
     value_answer: dict[RequestId, int] = {}
-    """The version that each of the latest writes got."""
+    """The versions assigned to recent writes, by request ID."""
     values_refused: int = 0
     values_sync_state: int | None = None
 
@@ -51,7 +51,7 @@ class RetainedValues(DetectorPart):
     """The detector's key-value store: the map, local writes, replication and write confirmations."""
 
     def __init__(self, core: CoreAccess) -> None:
-        """Restore the map from the journal, or from the state file after an agent restart."""
+        """Restore the key-value store from the recovery journal or, after an agent restart, from the state file."""
         context = core.context
         saved, file = core.saved.of_part(SavedValues), core.files.get(VALUES_FILE)
         self._context = context
@@ -95,11 +95,11 @@ class RetainedValues(DetectorPart):
 
     @property
     def doubt(self) -> ValuesDoubt:
-        """Whether the agent may lack keys."""
+        """Whether the local key-value store may be missing entries, and why."""
         return self._comparison.doubt
 
     def end_batch(self) -> None:
-        """Update the sync state after this batch's member changes and messages."""
+        """Update the sync state after processing membership changes and messages."""
         self._comparison.judge()
         self._writes.note_partial(is_partial=self.doubt.is_partial)
 
@@ -120,7 +120,11 @@ class RetainedValues(DetectorPart):
         }
 
     def _find_unseen(self) -> tuple[list[str], str]:
-        """Return the unreached members from before a restart, and the reason why unknown members may exist, if any."""
+        """Describe the members that may be missing from the agent's member list, as `(names, warning)`.
+
+        `names` are members known before the agent restarted, but not reached since. `warning` is non-empty if there may
+        be others that the agent has never heard of.
+        """
         completeness = self._doubts.completeness
         if not (self._peers.names or self._peers.failed):
             return [], "" if completeness.doubt is Doubt.NEW else self.doubt.reason
@@ -128,11 +132,14 @@ class RetainedValues(DetectorPart):
         return unseen, completeness.reason if completeness.doubt is Doubt.JOINING else ""
 
     def _is_sure(self) -> bool:
-        """Return whether the agent's view is current. It is False while this batch's member changes are unevaluated."""
+        """Return whether the agent's view of the cluster is current, with no membership changes left to process."""
         return not (self._doubts.completeness.reason or self._members.changed)
 
     def _follow_member(self, name: str) -> None:
-        """Gossip the map's digest when a member becomes a peer. In a large cluster, only a random few members do so."""
+        """Gossip the store's checksum when a replication peer appears.
+
+        Large clusters leave this to a few random nodes.
+        """
         context = self._context
         if self._peers.update(name) and context.rng.randrange(len(self._peers.names)) < context.profile.gossip_nodes:
             self._exchange.spread()

@@ -1,9 +1,8 @@
-"""Carries out the writes of local clients, and keeps the map on the disk.
+"""Applies local clients' writes to the key-value store, and saves the store to disk.
 
-A write is synced to the file first, and only then enters the map. So an acknowledged write survives the death of all
-agents together, and a write that fails has reached no handler and no peer. Writes wait in a queue, because version and
-limits of each write depend on the write before, and their rate is limited. Entries of peers enter the map immediately,
-and the file follows.
+A write becomes visible only after it is on disk. So acknowledged writes survive a cluster-wide crash, and failed writes
+never reach handlers or peers. Writes are rate-limited and run one at a time, because versions and size checks depend on
+the previous write. Entries received from peers are applied immediately and saved afterwards.
 
 The versions of the latest writes are journaled by request ID. A request that is retried after a detector restart gets
 the same answer, and does not overwrite what another member has written since.
@@ -34,7 +33,7 @@ WRITE_RATE: Final[Annotated[int, Bound("further writes wait")]] = 10
 QUEUED_LIMIT: Final[
     Annotated[int, Bound("the write is refused", "serfmp.values.write_refused", "it * values.limits:VALUE_LIMIT")]
 ] = 200
-"""Maximum number of queued key-value writes. A full queue drains before its clients time out."""
+"""Maximum number of queued key-value writes, chosen so that the last write finishes before its client times out."""
 
 VALUES_FILE: Final = "values"
 
@@ -42,23 +41,23 @@ ANSWERS_KEPT: Final = 256
 """Number of recent write results that are kept, so that a retried request is not applied twice."""
 
 _PARTIAL: Final = encode_values(ValuesDigest("", 0, (), SyncState.PARTIAL))
-"""A marker in the state file that says its map was never complete. Version 0.2.0 skips it."""
+"""Marks a state file saved before the store was ever fully synced. Version 0.2.0 ignores the marker."""
 
 
 def read_values_file(content: bytes) -> list[ValueEntry]:
-    """Return the entries in the state file, without validating them again: a wrong clock must not drop them."""
+    """Decode the state file's entries. Skip validation, which could reject good entries if the clock is wrong."""
     messages = (decode_values(raw(part)) for part in items(read_value(content)))
     writes = (write for message in messages if isinstance(message, ValuesEntries) for write in message.entries)
     return [as_entry(write) for write in writes]
 
 
 def is_partial_file(content: bytes) -> bool:
-    """Return whether a file was written before its agent had a complete map."""
+    """Return whether a state file was saved before the key-value store was ever fully synced."""
     return _PARTIAL in items(read_value(content))
 
 
 class ValueWrites:
-    """Queues local writes, and persists the map in its state file."""
+    """Queues local writes, and saves the key-value store to disk."""
 
     def __init__(self, context: Context, values: ValueMap, answered: dict[RequestId, int]) -> None:
         self._context = context
@@ -68,10 +67,7 @@ class ValueWrites:
         self._staged: ValueEntry | None = None
         """The entry of the first queued request, while it is being written to disk."""
         self._next_write = -math.inf
-        """Earliest time of the next write.
-
-        It falls into the past while idle, allowing a burst of `WRITE_RATE` writes.
-        """
+        """When the rate limit allows the next write. Idle time earns a burst of up to `WRITE_RATE` writes."""
         self._timer = NO_TIMER
         self.stored: dict[str, ValueEntry] = {}
         """The entries that the state file is known to have."""
@@ -142,7 +138,7 @@ class ValueWrites:
             self.file.mark_changed()
 
     def note_partial(self, *, is_partial: bool) -> None:
-        """Record in the state file whether the map is partial: it has never had all of the cluster's entries."""
+        """Record in the state file whether the key-value store has yet to complete its first sync with the cluster."""
         if is_partial != self._is_partial and (self._values.entries or self._staged):
             self.file.mark_changed()
         self._is_partial = is_partial

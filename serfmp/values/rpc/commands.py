@@ -1,6 +1,6 @@
-"""Answers the key-value store's RPC commands. Only an agent with orchestration imports it.
+"""Answers the key-value store's RPC commands, if the `orchestration` setting is on.
 
-Reads and watches are answered from this process's copy of the map; writes go to the detector. The copy is updated
+Reads and watches are answered from this process's copy of the store; writes go to the detector. The copy is updated
 before the detector's answer arrives, so a client always reads its own writes.
 """
 
@@ -27,16 +27,15 @@ if TYPE_CHECKING:
     from serfmp.model.values import ValueEntry
 
 DOUBT_WAIT: Final = 2.0
-"""Seconds that a read waits for the agent to sync its map. The sync after a join takes less."""
+"""Seconds that a read waits for the key-value store to sync. Long enough for a normal join."""
 
 DOUBT_POLL: Final = 0.05
 
 
 class ValueQueue(ChangeQueue):
-    """The subscription to the keys with a prefix.
+    """Queues changes for a client that watches a key prefix.
 
-    It queues keys instead of items, each key once. So a client that reads slowly skips versions, but always gets the
-    last one, and its queue is not longer than the map.
+    Each key is queued at most once, which bounds the queue. A slow client skips versions, but always gets the latest.
     """
 
     __slots__ = ("_entries", "_prefix", "_present", "_queued")
@@ -55,7 +54,7 @@ class ValueQueue(ChangeQueue):
         return bool(self._queued)
 
     def note_change(self, key: str) -> bool:
-        """Queue a key whose entry has changed. Return whether the client must get an item for it."""
+        """Queue a changed key if it concerns the client. Return whether it was queued."""
         entry = self._entries.get(key)
         if key in self._present or (entry is not None and entry.value is not None and key.startswith(self._prefix)):
             self._queued[key] = None
@@ -98,9 +97,9 @@ class ValueCommands(CommandGroup):
     def _answer_when_sure(
         self, client: Connection, request: ClientRequest, read: Callable[[], list[ValueEntry]], *, is_list: bool
     ) -> None:
-        """Answer with the entries that `read` returns, or fail if some may still be missing after `DOUBT_WAIT`.
+        """Reply with the result of `read`, first waiting for the key-value store to sync if necessary.
 
-        That timeout starts only once a new agent without seeds has finished its own bounded wait for peers.
+        Fail after `DOUBT_WAIT` seconds, not counting a new agent's wait for its first peer.
         """
         loop = self._child.loop
         deadline = loop.clock() + DOUBT_WAIT

@@ -1,8 +1,7 @@
 """Keeps the `HandledWrites` of all handlers in the file `handled-values` of `state_dir`.
 
-Version 0.2.0 kept a file for each worker, `handled-values-N`. Several of them may have the same handler, and nothing
-says which is the latest. So a write counts as handled if any file has it. The old files are removed when the new file
-has their content.
+Version 0.2.0 kept a file for each worker, `handled-values-N`. Those files can disagree and cannot be ordered, so a
+write counts as handled if any file lists it. The old files are removed when the new file has their content.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ class HandledFile:
         self._on_loaded()
 
     def take_over(self) -> None:
-        """Merge the per-worker files of version 0.2.0 into this file. The worker's copy of the map must be complete."""
+        """Migrate the handler progress saved by version 0.2.0. The key-value store must be fully loaded first."""
         inherited, self._inherited = self._inherited, []
         for digests in inherited:
             self._handled.merge(digests)
