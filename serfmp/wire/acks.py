@@ -1,4 +1,4 @@
-"""Builds acks for pings that can be answered without the detector process, for the gossip process and the simulator."""
+"""Builds replies to pings without involving the detector process."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _ABOUT_MEMBERS: Final = frozenset({int(MessageType.SUSPECT), int(MessageType.ALI
 
 
 def ack_for(parts: Sequence[bytes], host: str, port: int, node: str, payload: bytes) -> tuple[str, int, bytes] | None:
-    """Return host, port and ack for the ping that a packet begins with.
+    """Return `(reply host, reply port, encoded ack)` for a packet whose messages (`parts`) start with a ping.
 
-    Return None if there is none, or if the detector of `node` must answer it. `parts` holds the messages of the packet
-    from `host` and `port`.
+    The packet came from `host` and `port`, and `node` is the local node's name. Return None if the detector must handle
+    the packet, for example because it also claims that `node` has failed.
     """
     if parts[0][0] != _PING:
         return None

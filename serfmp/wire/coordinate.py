@@ -1,6 +1,6 @@
 """The network coordinate in the payload of an ack (docs/internals/protocol/wire.md, Ack payload: network coordinate).
 
-Decoding checks the form only. Before a coordinate is used, `fault` checks its dimension and its numbers. All values are
+A decoded coordinate may have the wrong dimension or non-finite values: call `fault` before using it. All values are
 seconds, except `error`, which has no unit.
 """
 
@@ -50,7 +50,7 @@ def encode_ack_payload(coordinate: Coordinate) -> bytes:
 
 
 def decode_ack_payload(payload: bytes) -> Coordinate:
-    """Return the coordinate in the payload of an ack. Raise `WireError`."""
+    """Decode the network coordinate in an ack payload. Raise `WireError` if it is malformed."""
     if payload[:1] != b"\x01":
         raise WireError(f"an ack payload is empty or has an unknown version: {payload[:1].hex()}")
     get = read_record(payload[1:]).get
@@ -77,7 +77,7 @@ def length_of(vec: tuple[float, ...]) -> float:
 
 
 def raw_distance(a: Coordinate, b: Coordinate) -> float:
-    """Return the distance in seconds between two coordinates of equal dimension, without adjustments."""
+    """Return the distance in seconds between two coordinates of equal dimension, ignoring their `adjustment` fields."""
     return length_of(tuple(x - y for x, y in zip(a.vec, b.vec, strict=True))) + a.height + b.height
 
 

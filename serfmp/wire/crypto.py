@@ -1,7 +1,7 @@
-"""The encryption of packets and stream frames (docs/internals/protocol/wire.md, Encryption).
+"""Encrypts and decrypts gossip packets and stream frames (docs/internals/protocol/wire.md, Encryption).
 
-Encrypted data is written in version 1 and read in versions 0 and 1. The padding of version 0 is checked completely.
-Empty plaintext is rejected, because no layer may be empty.
+Serf's encryption format has two versions. This module writes version 1 and reads both, checking every padding byte of
+version 0. Empty plaintext is rejected, because every message needs a type byte.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Keyring:
         return b"\x01" + nonce + self._ciphers[0].encrypt(nonce, plaintext, aad)
 
     def open(self, blob: bytes | memoryview, aad: bytes) -> bytes:
-        """Decrypt and return the plaintext, which is never empty. Raise `WireError`."""
+        """Decrypt `blob`. Raise `WireError` if it is malformed, no key matches, or the plaintext is empty."""
         if not blob:
             raise WireError("an encrypted message is empty", "encrypt")
         if blob[0] > 1:

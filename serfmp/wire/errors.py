@@ -13,7 +13,7 @@ class WireError(RemoteError):
     def __init__(self, text: str, setting: str = "") -> None:
         super().__init__(text)
         self.setting = setting
-        """The setting that is probably wrong on one side: `encrypt`, `label`, or empty."""
+        """The setting that probably differs between the two agents: `encrypt`, `label`, or empty."""
         self.reply: bytes | None = None
         """The complete reply to send before the stream is closed, or None."""
 

@@ -4,8 +4,9 @@ The worker sends a `Setup`, then one `Call` at a time. Each is a `marshal`-encod
 so that a host needs no library to read it.
 
 The host answers the setup and each call with a `REPLY`. `PART` and `LOG` may come before it, and `LOG` also between
-calls. Each of these messages is a `HEADER`, a failure and a body, sent in a single write: threads and forked processes
-of a handler share the socket. Users' code can write to it too, so the worker decodes nothing but the header.
+calls. Each message consists of a `HEADER`, an optional error text and a body, sent in a single write: threads and
+forked processes of a handler share the socket. Users' code can write to it too, so the worker decodes nothing but the
+header.
 """
 
 import struct
@@ -16,7 +17,8 @@ import serfmp
 VERSION: Final = int.from_bytes(serfmp.__version__.encode())
 """serfmp's version as an integer.
 
-A handler process runs the code installed when it starts, so it must reject a worker of another version.
+If serfmp is upgraded while the agent runs, a new handler process uses this value to detect that its worker is older,
+and refuses to run.
 """
 
 MARSHAL_VERSION: Final = 4
@@ -30,10 +32,10 @@ HEADER: Final = struct.Struct("!2sBBBQBH")
 MAGIC: Final = b"\xf5R"
 
 BODY_SIZE: Final = 8192
-"""Maximum bytes of a body. Kernels do not interleave a write of this size with those of other processes."""
+"""Maximum body size in bytes of a handler process's message. The limit keeps socket writes atomic."""
 
 REPLY: Final = 0
-"""Message kind: the import or call finished. The body is the last part of the return value."""
+"""Message kind: the import or call finished. The body holds the return value, continuing any `PART` messages."""
 PART: Final = 1
 """Message kind: the body is a chunk of the return value, and more follows."""
 LOG: Final = 2
@@ -42,9 +44,12 @@ LOG: Final = 2
 IS_LAST: Final = 1
 """Flag: the handler process accepts no more calls."""
 WAS_INTERRUPTED: Final = 2
-"""Flag: this call consumed the SIGTERM, so the signal cannot interrupt the next call."""
+"""Reply flag: the SIGTERM sent to cancel this handler call has been delivered, so it cannot hit the next call."""
 HAS_TASKS: Final = 4
-"""Flag: asyncio tasks are still running. After an interrupted call, they belong to earlier calls."""
+"""Reply flag: asyncio tasks are still running in the handler process.
+
+Interrupting a handler call cancels that call's tasks, so the flag then refers only to tasks from earlier calls.
+"""
 
 HAS_THREADS: Final = 8
 """Flag: threads are still running that would block the interpreter's exit."""
@@ -56,7 +61,7 @@ MemberRow = tuple[str, bytes, int, dict[str, str], str, tuple[int, int, int, int
 """A member's name, address, port, tags, status and versions."""
 
 Call = tuple[str, dict[str, object], list[MemberRow], int]
-"""A handler call: the event kind, the argument's fields, the event's members, and how many result bytes to send.
+"""The arguments for a Python handler: (event kind, event fields, members, maximum result size in bytes).
 
-It is sent as the pair `(function name, call)`.
+The worker sends this tuple together with the function's name.
 """

@@ -1,8 +1,8 @@
 """Parses and normalizes join addresses.
 
-An address is `[name/]host[:port]`, with brackets around an IPv6 address that has a port. Two further forms, which Serf
-does not know, stand for a list that is resolved again for each join: `srv:NAME[@SERVER[:PORT]]` names DNS service
-records, and `exec:COMMAND` a command that prints addresses.
+An address is `[name/]host[:port]`, with brackets around an IPv6 address that has a port. serfmp adds two forms that are
+resolved again for each join. `srv:NAME[@SERVER[:PORT]]` looks up DNS SRV records, and `exec:COMMAND` runs a command
+that prints addresses.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ def describe_seed(text: str) -> str:
 
 
 def shared_form(text: str) -> str:
-    """Return the form of a seed that members exchange for comparison: unchanged, or a digest for `exec:`."""
+    """Return a seed address in a form that is safe to share with other members.
+
+    An `exec:` command is hashed, because it may contain credentials. Other addresses are unchanged.
+    """
     return EXEC_SCHEME + short_digest(text.encode(errors="surrogateescape")) if is_command(text) else text
 
 

@@ -20,19 +20,22 @@ MIN_WIDTH: Final = 9
 MAX_WIDTH: Final = 12
 TABLE_SIZE: Final = 1 << MAX_WIDTH
 WRITER_FULL: Final = TABLE_SIZE - 1
-"""`compress` clears its table when this code would be assigned."""
+"""Table size at which `compress` resets its LZW table."""
 
 STEP: Final = 65536
 """Bytes that are compressed in a step, which takes 8 ms."""
 
 _CLEAR_COST: Final = 4
-"""Bytes charged to a step's budget for each clear code, so that many clear codes cannot make a step slow."""
+"""Number of output bytes that each LZW clear code counts as in the budget of `Decompressor.step`.
+
+Clear codes produce no output, so a long run of them could otherwise block the process.
+"""
 
 _ENTRY_BYTES: Final = 48
 """Memory of a table entry in addition to its content, in bytes."""
 
 _TABLE_CONTENT: Final = TABLE_SIZE * TABLE_SIZE // 2
-"""Maximum total bytes of an LZW table's entries: each is one byte longer than an earlier one."""
+"""Upper bound on an LZW table's size in bytes, given that entry n holds at most n bytes."""
 
 _LITERALS: Final = [bytes((value,)) for value in range(256)]
 _REFILL: Final = 6
@@ -115,7 +118,7 @@ class Decompressor:
         self._data_size = len(data)
         self._table: list[bytes] = [*_LITERALS, b"", b""]
         self._since_clear = 0
-        """Bytes of output since the last clear code. They are an upper estimate of the size of the table."""
+        """Number of bytes decompressed since the LZW table was last cleared, used as an upper estimate of its size."""
         self._steps = _decompress(data, limit, self._table, self.output)
         next(self._steps)
 

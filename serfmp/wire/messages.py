@@ -1,7 +1,7 @@
 """The messages of the gossip layer below Serf (docs/internals/protocol/wire.md, memberlist message bodies).
 
 `encode` returns a message with its type byte, and `decode_packet_message` expects one. Decoding checks types and
-ranges, so the values of a message are always valid. Addresses, metadata and versions keep the bytes of the wire,
+ranges, so the values of a message are always valid. Addresses, metadata and versions are kept exactly as received,
 because peers compare them. An alive message that no agent could use, for example without a name, is rejected here, so
 that it is never passed on.
 """
@@ -25,9 +25,9 @@ META_MAX: Final = 512
 """Maximum length of a member's metadata in bytes."""
 
 MESSAGE_MAX: Final = 4096
-"""Maximum length in bytes of an encoded SWIM message. Real messages have up to 2,200.
+"""Maximum size of an encoded SWIM message in bytes. Legitimate messages need at most 2,200 bytes.
 
-The limit bounds the time to decode: empty lists in an unknown field cost 0.2 ms per 1,000 bytes.
+The limit bounds decoding time, which is 0.2 ms per 1,000 bytes of crafted input.
 """
 
 VERSIONS_LENGTH: Final = 6
@@ -35,7 +35,7 @@ VERSIONS_LENGTH: Final = 6
 
 
 class MessageType(IntEnum):
-    """The first byte of every message and layer."""
+    """The leading byte that identifies a message or a wrapper, such as compression."""
 
     PING = 0
     INDIRECT_PING = 1
@@ -91,7 +91,7 @@ class Nack(msgspec.Struct, frozen=True):
 
 
 class Suspect(msgspec.Struct, frozen=True):
-    """A message that `sender` suspects `node` of having failed at this incarnation."""
+    """Reports that `sender` suspects `node` of having failed at this incarnation."""
 
     incarnation: int
     node: str
@@ -99,7 +99,7 @@ class Suspect(msgspec.Struct, frozen=True):
 
 
 class Dead(msgspec.Struct, frozen=True):
-    """A message that `sender` declares `node` failed. If `sender` is `node` itself, the node has left."""
+    """Reports that `sender` has declared `node` dead. A node announces its leave by declaring itself dead."""
 
     incarnation: int
     node: str
@@ -116,7 +116,7 @@ class Alive(msgspec.Struct, frozen=True):
     meta: bytes
     versions: bytes
     restart_ms: int = 0
-    """Milliseconds for which members should wait for the node, because its agent restarts. Serf ignores the field."""
+    """Milliseconds that members should wait before suspecting this restarting node. Serf ignores the field."""
 
 
 class User(msgspec.Struct, frozen=True):
@@ -126,13 +126,13 @@ class User(msgspec.Struct, frozen=True):
 
 
 class ErrorReply(msgspec.Struct, frozen=True):
-    """The reply of a server that cannot read the outer layers of a stream."""
+    """The error that a node sends back when it cannot decrypt or decompress a TCP message."""
 
     text: str
 
 
 class PushPullNode(msgspec.Struct, frozen=True):
-    """A member in the list of a push/pull. `state`: 0 alive, 1 suspect, 2 dead, 3 left."""
+    """One member entry in a push/pull message. `state`: 0 alive, 1 suspect, 2 dead, 3 left."""
 
     alive: Alive
     state: int
@@ -226,7 +226,7 @@ Get = Callable[[bytes], Decoded]
 
 
 def decode_packet_message(data: bytes) -> Message:
-    """Decode a message of a UDP packet. Raise `WireError`."""
+    """Decode one message received over UDP. Raise `WireError` if it is invalid."""
     if len(data) < 2:
         raise WireError("a message is empty")
     read = _READERS.get(data[0])

@@ -3,8 +3,8 @@
 The format is described in docs/internals/protocol/wire.md, MessagePack dialect. `pack` writes what old peers accept.
 The other functions accept all forms that Serf accepts.
 
-A length in the data never reserves memory: arrays are limited before they are created, and the parser limits nesting to
-1024 levels. Text is UTF-8. Invalid bytes are kept as surrogate escapes.
+To bound memory use, array lengths are checked before allocation, and nesting is limited to 1024 levels. Text is UTF-8.
+Invalid bytes are kept as surrogate escapes.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ RawMap = dict[bytes | str, "Decoded"]
 """The body of a message. Its keys are bytes in gossip, and text in RPC."""
 
 Buffer = bytes | bytearray | memoryview
-"""Encoded data. Long messages of streams are not copied, so they stay in the memory in which they arrived."""
+"""Any bytes-like object. Accepting views avoids copying large messages."""
 
 MAX_ARRAY: Final = 1024
-"""Maximum length of an array in a struct. The parser reserves eight bytes per element at each level of nesting."""
+"""Maximum length of an array in a received message.
+
+The limit bounds memory use, because the parser preallocates eight bytes per declared element, even in nested arrays.
+"""
 
 MAX_ODD_FIELDS: Final = 256
 """Maximum number of fields that the slow fallback parser accepts in a struct. Real structs have up to eleven."""
@@ -41,7 +44,7 @@ MAX_STRING: Final[Annotated[int, Bound("it is not merged; logged", process="dete
 """Maximum number of bytes of a string in a push/pull state. The parser copies a string even to skip it."""
 
 PIECE: Final = 64 << 10
-"""Bytes of long data that the parser copies at a time."""
+"""Chunk size in bytes for feeding large inputs to the parser."""
 
 LTIME_MAX: Final = 2**64 - 2
 """The highest Lamport time that a gossip message may carry. One more would wrap the clocks of peers to 0."""
@@ -75,7 +78,7 @@ def pack(value: object) -> bytes:
 
 
 def read_record(data: Buffer) -> RawMap:
-    """Return the struct, a map of fields, at the beginning of `data`; nil is an empty struct. Raise `WireError`."""
+    """Decode the map at the start of `data`, treating nil as empty. Raise `WireError` for anything else."""
     try:
         body = unpackb(data, raw=True, max_array_len=MAX_ARRAY)
     except ExtraData as error:
@@ -90,7 +93,10 @@ def read_record(data: Buffer) -> RawMap:
 
 
 def _read_odd_map(data: Buffer) -> RawMap:
-    """Read a struct field by field, because unknown fields may contain what the fast parser rejects."""
+    """Decode a map one field at a time, as a fallback when `msgpack.unpackb` rejects the whole map.
+
+    Undecodable values become `Ellipsis`, so that unknown fields cannot invalidate a message.
+    """
     body: RawMap = {}
     for key, (start, end) in read_extents(data).items():
         try:
@@ -101,7 +107,7 @@ def _read_odd_map(data: Buffer) -> RawMap:
 
 
 def read_extents(data: Buffer) -> dict[bytes, tuple[int, int]]:
-    """Return the start and end offset of each field's value, without decoding the values. Raise `WireError`."""
+    """Return the start and end offset of each value in an encoded map. Raise `WireError` if the map is malformed."""
     if data[:1] == b"\xc0":
         return {}
     unpacker = open_unpacker(data)
@@ -123,7 +129,7 @@ def read_extents(data: Buffer) -> dict[bytes, tuple[int, int]]:
 
 
 def read_value(data: bytes | memoryview) -> Decoded:
-    """Return the value at the beginning of `data`, of any type. Raise `WireError`."""
+    """Decode the first MessagePack value in `data`. Raise `WireError` if it is malformed."""
     try:
         value: Decoded = unpackb(data, raw=True, max_array_len=MAX_ARRAY)
     except ExtraData as error:
@@ -134,7 +140,7 @@ def read_value(data: bytes | memoryview) -> Decoded:
 
 
 def unparsable(error: Exception) -> WireError:
-    """Return a `WireError` for an error of the parser."""
+    """Convert a msgpack exception to a `WireError`."""
     if isinstance(error, BufferFull):
         return WireError(f"a string is longer than {MAX_STRING} bytes")
     return WireError(f"cannot parse a message body: {str(error) or type(error).__name__}")
@@ -151,7 +157,7 @@ def record_length(data: bytes | memoryview) -> int:
 
 
 def new_unpacker() -> Unpacker:
-    """Return an incremental parser, which reserves no memory beyond its input. It can skip lists, but creates none."""
+    """Return a streaming parser for untrusted input. To bound memory, it can skip arrays but refuses to decode them."""
     return Unpacker(raw=True, strict_map_key=True, max_array_len=0, max_map_len=0, max_buffer_size=0, read_size=64)
 
 
@@ -180,7 +186,7 @@ class _BufferFile:
 
 
 def text(value: Decoded) -> str:
-    """Return a field as a string. It may be bytes, or a string that RPC has already decoded."""
+    """Convert a decoded bytes or str value to str. None becomes ""."""
     if type(value) is bytes:
         return value.decode("utf-8", "surrogateescape")
     if type(value) is str:

@@ -33,7 +33,7 @@ class Networks:
 
 
 def _parse(text: str) -> tuple[int, int, int]:
-    """Return the length of the network's addresses in bytes, its mask and its first address."""
+    """Parse CIDR notation into (address length in bytes, netmask, first address)."""
     try:
         network = ip_network(text.strip(), strict=False)
     except ValueError:

@@ -1,9 +1,12 @@
-"""Add and remove the layers of a UDP packet (docs/internals/protocol/wire.md, Layers, from the outside in).
+"""Encodes and decodes UDP packets, including their label, encryption, checksum and compression.
 
-Packets can be nested and can expand to much more than their size. `open_packet` therefore follows a limited number of
-layers in a loop, and returns a `PendingPacket` when its budget is used up; the caller continues it later.
+Messages can be nested, and can expand greatly when decompressed. `open_packet` therefore limits the nesting depth and
+the bytes decompressed per call. If work remains, it returns a `PendingPacket`, whose `step` method resumes the
+decoding.
 
 A compound message may be cut off. Its complete parts are used, and the others are counted as `truncated`.
+
+See docs/internals/protocol/wire.md, Layers, from the outside in.
 """
 
 from __future__ import annotations
@@ -24,13 +27,13 @@ from serfmp.wire.messages import MessageType
 from serfmp.wire.msgpack_raw import new_packer, raw, read_record, u8
 
 MAX_PARTS: Final = 255
-"""Maximum number of messages in a compound, whose count is one byte."""
+"""Maximum number of messages bundled into one compound message. The count field is one byte."""
 
 MAX_OPENED: Final[Annotated[int, Bound("the further ones are dropped; logged")]] = 1024
 """Maximum number of messages read from one packet."""
 
 MAX_DEPTH: Final[Annotated[int, Bound("the packet is dropped", "serfmp.udp.bad_packets")]] = 3
-"""Maximum number of nested compound messages in a packet. Real agents nest none."""
+"""Maximum nesting depth of compound messages in a packet. Normal traffic has no nesting."""
 
 MAX_DECOMPRESSED: Final[Annotated[int, Bound("the packet is dropped", "serfmp.udp.bad_packets")]] = 256 << 10
 """Maximum number of bytes of a decompressed packet."""
@@ -42,7 +45,7 @@ _NESTED: Final = frozenset({_COMPOUND, _COMPRESS})
 
 
 class PacketFormat:
-    """The layers that this agent uses for packets and streams: keys, label and compression.
+    """The agent's settings for encoding gossip traffic: encryption keys, cluster label and compression.
 
     Messages of up to `compress_over` bytes are not worth compressing.
     """
@@ -70,7 +73,7 @@ class PacketFormat:
 
 
 class Opened(msgspec.Struct, frozen=True):
-    """The messages of a packet with their type bytes, and the number of messages missing from a compound."""
+    """An unpacked packet: its messages, including their type bytes, and how many were lost to truncation."""
 
     parts: tuple[bytes, ...]
     truncated: int
@@ -115,9 +118,9 @@ def compress_message(compressed: bytes) -> bytes:
 
 
 def open_packet(data: bytes, fmt: PacketFormat, budget: int) -> Opened | PendingPacket:
-    """Return the messages of a packet, or the remaining work after decompressing `budget` bytes.
+    """Decode a UDP packet into its messages. Raise `WireError` if it is invalid.
 
-    Raise `WireError` if the packet is invalid.
+    If decompression exceeds `budget` bytes, return a resumable `PendingPacket`.
     """
     if fmt.label or data[:1] == b"\xf4":
         data = data[fmt.check_label(data) :]
@@ -143,7 +146,7 @@ def open_packet(data: bytes, fmt: PacketFormat, budget: int) -> Opened | Pending
 
 
 def open_compress(message: bytes | memoryview, limit: int) -> lzw.Decompressor:
-    """Return a decompressor for the content of a compress message. Raise `WireError`."""
+    """Return a decompressor for a compressed message. Raise `WireError` if its header or algorithm is invalid."""
     body = read_record(message[1:])
     algorithm = u8(body.get(b"Algo"))
     if algorithm:
@@ -152,7 +155,10 @@ def open_compress(message: bytes | memoryview, limit: int) -> lzw.Decompressor:
 
 
 def _split(message: bytes) -> tuple[list[bytes], int]:
-    """Return a compound message's non-empty parts, and how many were lost to truncation. Raise `WireError`."""
+    """Return a compound message's non-empty parts, and how many were cut off.
+
+    Raise `WireError` if its header is incomplete.
+    """
     size = len(message)
     count = message[1] if size > 1 else 0
     at = 2 + 2 * count
@@ -187,7 +193,10 @@ class PendingPacket:
         return 0 if self._decompressor is None else self._decompressor.held + 2 * len(self._decompressor.output)
 
     def step(self, budget: int) -> Opened | None:
-        """Decompress about `budget` bytes. Return None if work is left. Raise `WireError`."""
+        """Decompress about `budget` more bytes.
+
+        Return None until finished. Raise `WireError` if the packet is invalid.
+        """
         while self._stack:
             message, depth = self._stack.pop()
             if len(self._parts) == MAX_OPENED:

@@ -1,7 +1,8 @@
 """Encode and decode the exchange of state between two agents (docs/internals/protocol/wire.md, pushPull (6)).
 
-A list can have ten thousand members, so `PushPullReader` decodes some at a time. Reading the list twice is cheaper than
-keeping it decoded, which takes five to ten times the memory of the message. An invalid entry is skipped and counted.
+A message can list ten thousand members, so `PushPullReader` decodes them in batches. Callers read the list once to
+validate and again to merge, because keeping it decoded takes five to ten times the memory. An invalid entry is skipped
+and counted.
 """
 
 from __future__ import annotations

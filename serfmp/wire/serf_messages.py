@@ -1,8 +1,8 @@
-"""The messages of Serf (docs/internals/protocol/wire.md, Serf messages), with the payloads of its internal queries.
+"""Encodes and decodes Serf messages and internal query payloads (docs/internals/protocol/wire.md, Serf messages).
 
 Agents pass on Serf messages byte for byte, so keep the received bytes instead of encoding a decoded message again. A
-query with an invalid filter is passed on, and the filter matches no node. A query with an empty filter must not be
-passed on, because it crashes peers: check `filters` before calling `decode_filter`.
+query with an invalid filter matches no node, but is still passed on. A query with an empty filter must not be passed
+on, because it crashes peers: check `filters` before calling `decode_filter`.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class SerfType(IntEnum):
 
 
 class LeaveIntent(msgspec.Struct, frozen=True):
-    """The announcement that a node leaves. With `prune`, members forget it immediately."""
+    """Announces that a node is leaving the cluster. With `prune`, members also erase it from their member lists."""
 
     ltime: int
     node: str
@@ -115,7 +115,10 @@ class Relay(msgspec.Struct, frozen=True):
 
 
 class ConflictResponse(msgspec.Struct, frozen=True):
-    """The member that a node knows under a disputed name. An empty name means that it knows none."""
+    """A vote in a name conflict, describing the member that the voter believes owns the name.
+
+    `name` is empty if the voter knows no such member.
+    """
 
     name: str = ""
     address: bytes = b""
@@ -123,7 +126,7 @@ class ConflictResponse(msgspec.Struct, frozen=True):
     tags: Mapping[str, str] = msgspec.field(default_factory=dict)
     status: int = 0
     versions: tuple[int, ...] = (0, 0, 0, 0, 0, 0)
-    """Minimum, maximum and current version of the gossip protocol, then the same of the Serf protocol."""
+    """The (minimum, maximum, current) gossip protocol versions, followed by the three Serf protocol versions."""
 
 
 class KeyRequest(msgspec.Struct, frozen=True):
@@ -133,7 +136,7 @@ class KeyRequest(msgspec.Struct, frozen=True):
 
 
 class KeyResponse(msgspec.Struct, frozen=True):
-    """The response to a key query. `keys` and `primary_key` are base64 text, and only set in a list of keys."""
+    """The response to a keyring query. Only `list-keys` responses set `keys` and `primary_key`, in base64."""
 
     result: bool
     message: str = ""
@@ -247,7 +250,7 @@ _BODIES: Final[dict[type, tuple[bytes, Callable[[Any], RawMap | None]]]] = {
 
 
 def decode_serf(data: bytes) -> SerfMessage:
-    """Decode a Serf message other than the state of a push/pull. Raise `WireError`."""
+    """Decode any Serf message except push/pull state. Raise `WireError` if it is invalid."""
     if not data:
         raise WireError("a Serf message is empty")
     read = _READERS.get(data[0])
@@ -364,14 +367,14 @@ _ORDERED: Final = {
 _INTEGER_SIZES: Final = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8}
 """Bytes that follow each MessagePack integer type byte.
 
-Integers are decoded by hand here, because the parser can only stop after one value by raising an exception.
+Integers are decoded by hand here, because msgpack raises a costly exception whenever more data follows a value.
 """
 
 
 def in_lamport_order(messages: list[bytes]) -> list[bytes]:
-    """Sort intents, user events and queries by type, then Lamport time, because Serf packs the newest first.
+    """Sort a packet's join, leave, event and query messages by type, then Lamport time.
 
-    All other messages keep their positions.
+    Serf sends them newest first. Other messages keep their positions.
     """
     places = [place for place, message in enumerate(messages) if message[:2] in _ORDERED]
     if len(places) < 2:
@@ -383,7 +386,7 @@ def in_lamport_order(messages: list[bytes]) -> list[bytes]:
 
 
 def _lamport_order(message: bytes) -> tuple[int, int]:
-    """Return a message's type and Lamport time. The time is 0 unless it is encoded in the usual way.
+    """Return a message's type and Lamport time, found by a byte search for `LTime`. The time defaults to 0.
 
     Other fields are not decoded: in a long message, they could take 20 ms.
     """

@@ -1,9 +1,8 @@
 """Encode and decode the state of Serf in a push/pull (docs/internals/protocol/wire.md, pushPull (2)).
 
-The state can contain tens of thousands of members, so it is read in slices of `SLICE` elements. A peer chooses its
-content: no memory is reserved for the claimed length of a list, and lists in unexpected places are not created, because
-they take seventy times the memory of their encoded form. Empty slots of the event buffer are neither written nor
-returned.
+The state can contain tens of thousands of members, so it is read in slices of `SLICE` elements. The input is untrusted,
+so declared list lengths never drive allocation. Unexpected lists are not decoded, because they can expand seventyfold
+in memory. Empty slots of the event buffer are neither written nor returned.
 
 Serf lacks the fields `FailedMembers`, `Seeds` and `Age`, and ignores them. They are written only if they are not empty.
 """
@@ -37,13 +36,13 @@ MAX_MEMBERS: Final = 131_072
 """Maximum number of members in each list or map of a push/pull state."""
 
 MAX_SLOTS: Final = 65_536
-"""Maximum number of slots of the event buffer. Serf has 512 by default."""
+"""Maximum number of `EventSlot` entries accepted in a push/pull. Serf sends 512 by default."""
 
 MAX_EVENTS: Final = 65_536
-"""Maximum number of events in all slots together."""
+"""Maximum number of user events in one push/pull message."""
 
 MAX_EVENT: Final = 64 << 10
-"""Maximum length of an encoded event in bytes. Longer ones fit into no packet."""
+"""Maximum size of an encoded event in bytes. No UDP packet can hold more."""
 
 SLICE: Final = 512
 """Number of list or map elements decoded per step."""
@@ -70,7 +69,7 @@ class EventSlot(msgspec.Struct, frozen=True):
     ltime: int
     events: tuple[tuple[str, bytes], ...]
     age: int = 0
-    """Whole seconds since the sender got the last of these events; 0 if that is unknown."""
+    """Whole seconds since the sender received the newest item in `events`; 0 if unknown."""
 
 
 class PushPullState(msgspec.Struct, frozen=True):
@@ -114,9 +113,11 @@ def encode_push_pull_state(state: PushPullState) -> bytes:
 
 
 def read_push_pull_state(data: bytes | memoryview) -> Generator[int, None, PushPullState]:
-    """Decode the state in slices. Yield the size of each, then return the state. Raise `WireError`.
+    """Decode and return Serf's push/pull state, yielding the entry count of each batch.
 
-    Even a Lamport time above `LTIME_MAX` is accepted, because the rest of the state is still useful.
+    Raise `WireError` if the data is malformed.
+
+    Lamport times are not checked against `LTIME_MAX`, so that one bad time cannot invalidate the whole state.
     """
     if not data or data[0] != SerfType.PUSH_PULL:
         raise WireError("the user state in a push/pull message is not in Serf's format")
@@ -152,7 +153,7 @@ def read_push_pull_state(data: bytes | memoryview) -> Generator[int, None, PushP
 
 
 def _fields(data: memoryview) -> dict[bytes, memoryview]:
-    """Return the encoded values of a struct."""
+    """Split a MessagePack map into still-encoded values by field name."""
     return {key: data[start:end] for key, (start, end) in read_extents(data).items()}
 
 

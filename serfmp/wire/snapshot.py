@@ -2,14 +2,14 @@
 
     alive: NAME ADDRESS:PORT      the member is alive; the name ends at the last space
     not-alive: NAME               it left or failed
-    clock: N                      the highest member time; also `event-clock` and `query-clock`
+    clock: N                      the Lamport clock for joins and leaves; see also `event-clock` and `query-clock`
     leave                         the local node left
     #former: NAME ADDRESS:PORT    a member from before the last leave; Serf reads it as a comment
     coordinate: …, # …            ignored
 
-`SnapshotState` is the result of all lines. Unlike in Serf, clocks never decrease. An incomplete last line and unknown
-lines have no effect. A `leave` turns the members into former ones and forgets the event and query times, unless the
-node rejoins after a leave. Names must not contain line breaks.
+`SnapshotState` is the result of applying all lines in order. Unlike in Serf, a clock line never lowers a clock. Unknown
+lines and an incomplete last line are ignored. Unless `rejoin_after_leave` is set, a `leave` line moves the members from
+`alive` to `former`, and resets the event and query clocks. Names must not contain line breaks.
 """
 
 from __future__ import annotations
@@ -36,10 +36,13 @@ class SnapshotState(msgspec.Struct):
     event_clock: int = 0
     query_clock: int = 0
     former: dict[str, str] = msgspec.field(default_factory=dict)
-    """The members known when this node last left a cluster that had other members."""
+    """Maps member names to addresses for the cluster that this node last left.
+
+    Leaving a single-node cluster does not change this field.
+    """
 
     def apply(self, line: str, rejoin: bool = False) -> bool:
-        """Apply a line. With `rejoin`, a `leave` forgets nothing.
+        """Apply one snapshot line. A `leave` line clears the known members, unless `rejoin` is set.
 
         Return False if the line has changed nothing; a `leave` always counts as a change. Raise `UserError` if the line
         is invalid.

@@ -1,7 +1,9 @@
-"""Read and write the messages of TCP streams, one in each direction (docs/internals/protocol/wire.md, Streams (TCP)).
+"""Encodes and decodes gossip messages sent over TCP (docs/internals/protocol/wire.md, Streams (TCP)).
+
+A stream carries at most one message in each direction.
 
 This module does no input or output. `StreamReader.add` takes received bytes, `step` processes a limited amount, and
-`feed` does both. After a `WireError` the caller sends its `reply`, if there is one, and closes the stream.
+`feed` does both. After a `WireError` the caller sends the exception's `reply`, if any, and closes the stream.
 
 A plain message has no end marker, so its end is found while the bytes arrive. Compressed data is also checked while it
 expands: reading stops at the first invalid byte, and at the end of the message. Each byte is scanned once.
@@ -44,13 +46,16 @@ MAX_USER_MESSAGE: Final = 1 << 20
 """Maximum length of a user message on a stream in bytes. Serf sends user messages only in packets."""
 
 MAX_MAP: Final = 64 << 10
-"""Maximum length of a header, member or message body in bytes. Real ones have less than 2,000."""
+"""Maximum size of a header, member entry or message body in bytes. Legitimate ones stay below 2,000 bytes."""
 
 SHORTEST_MEMBER: Final = 29
 """Length in bytes of the shortest valid member entry in a push/pull."""
 
 MAX_SHORT_MEMBERS: Final = 1024
-"""Maximum number of push/pull entries that are too short to be valid. They take as long to parse as valid ones."""
+"""Maximum number of undersized, invalid member entries tolerated in one push/pull.
+
+Each costs as much to parse as a valid entry, so a message full of them would waste CPU time.
+"""
 
 MAX_FIELDS: Final = 16
 """Maximum number of fields of a compress message. Real ones have two."""
@@ -76,7 +81,7 @@ _user_length: Final = integer(0, MAX_USER_MESSAGE)
 
 
 def seal_stream(message: bytes, fmt: PacketFormat, outbound: bool) -> bytes:
-    """Add the layers of a stream to a message. Only the side that connected (`outbound`) sends the label."""
+    """Compress and encrypt a TCP message as configured. Only `outbound` connections send the cluster label."""
     # User messages can be frequent, and LZW would take the time that both sides need for push/pulls.
     if fmt.compress and fmt.compress_over < len(message) <= COMPRESS_UP_TO and message[0] != MessageType.USER:
         message = compressed_if_shorter(message)
@@ -92,7 +97,7 @@ def encode_stream_user(payload: bytes) -> bytes:
 
 
 def decode_stream_message(message: Buffer) -> Message | PushPullReader:
-    """Decode a complete message of a stream. Raise `WireError`.
+    """Decode a complete message received over TCP. Raise `WireError` if it is invalid.
 
     The state in a push/pull can be long, so it is not copied.
     """
@@ -113,16 +118,17 @@ def decode_stream_message(message: Buffer) -> Message | PushPullReader:
 
 
 class _Content:
-    """The data of the innermost stream layer that has been unwrapped so far."""
+    """An incoming message's buffer, as it passes through decryption and decompression."""
 
     __slots__ = ("budget", "buffer", "decompressor", "frame_end", "is_message", "is_received")
 
     def __init__(self) -> None:
         self.buffer: bytes | bytearray = bytearray()
         self.is_received = True
-        """Whether network bytes still go into `buffer`.
+        """Whether `buffer` still collects raw bytes from the network.
 
-        Once an outer layer is unwrapped, trailing bytes are ignored.
+        This becomes False once `buffer` holds decrypted or decompressed data. Any further network input is then
+        ignored.
         """
         self.is_message = False
         """Whether all outer layers are unwrapped, so that `buffer` holds the message itself."""
@@ -134,9 +140,9 @@ class _Content:
 
 
 class StreamReader:
-    """Read the message of a stream. If the peer connected (`inbound`), it may send a label and gets error replies.
+    """Incrementally reads one message from a TCP connection. `message` is None until reading finishes.
 
-    `message` is None until it is complete.
+    Only `inbound` connections may start with a label and receive error replies.
     """
 
     __slots__ = ("_content", "_steps", "message")
@@ -149,7 +155,7 @@ class StreamReader:
 
     @property
     def held(self) -> int:
-        """Bytes of memory that the reader holds, including the plaintext that the next step will decrypt."""
+        """Bytes of memory that the reader holds, plus what a pending decryption will allocate."""
         if self.message is not None:
             return len(self.message)
         content = self._content
@@ -195,7 +201,7 @@ class StreamReader:
 
 
 def _read_message(content: _Content, fmt: PacketFormat, inbound: bool) -> Generator[bool, None, bytes | bytearray]:
-    """Return the message. Until it is complete, yield whether work is left that needs no more input."""
+    """Parse and return one message. Yield False when more input is needed, and True when merely pausing."""
     if inbound:
         while not content.buffer or len(content.buffer) < fmt.check_label(content.buffer):
             yield False
@@ -277,7 +283,7 @@ def _decompress(content: _Content) -> Iterator[bool]:
 def _compress_end(buffer: bytes | bytearray) -> int:
     """Return the length of the compressed message at the start of `buffer`, or a lower bound if it is incomplete.
 
-    It is computed from the length of the compressed data, because the parser would copy the data.
+    Only length prefixes are read, because skipping the payload with msgpack would copy it.
     """
     unpacker = new_unpacker()
     unpacker.feed(buffer[1:6])
@@ -298,7 +304,10 @@ def _compress_end(buffer: bytes | bytearray) -> int:
 
 
 def _value_end(buffer: bytes | bytearray, at: int) -> int:
-    """Return the end of the value at `at`. Raise `OutOfData` if its length is not known yet."""
+    """Return the end offset of the MessagePack value that starts at `buffer[at]`.
+
+    Raise `OutOfData` if more input is needed to determine its length.
+    """
     first = buffer[at]
     if 0xA0 <= first < 0xC0:
         return at + 1 + first - 0xA0
@@ -353,7 +362,10 @@ def _find_end(content: _Content, layers: Iterator[bool]) -> Generator[bool, None
 
 
 def _skip_map(unpacker: Unpacker, scanned: int) -> int:
-    """Return the end of the next map, or 0 if it is incomplete after `scanned` bytes."""
+    """Skip the next MessagePack map and return its end offset, or 0 if more input is needed.
+
+    `scanned` is the number of the map's bytes seen so far. Raise `WireError` if an incomplete map exceeds `MAX_MAP`.
+    """
     try:
         unpacker.skip()
     except OutOfData:

@@ -3,7 +3,8 @@
 Any node can send any metadata, so decoding never fails. Tags are encoded in sorted order: peers compare bytes, and
 equal tags must give equal bytes.
 
-The version of a serfmp agent follows the map of its tags, as a string. Serf reads only the map, and gossips all bytes.
+serfmp appends its version string after the encoded tag map. Serf agents ignore this suffix, but preserve it when
+gossiping.
 """
 
 from __future__ import annotations
@@ -42,13 +43,13 @@ def decode_tags(meta: bytes) -> dict[str, str]:
 
 
 def add_version(meta: bytes, version: str) -> bytes:
-    """Return encoded tags with the version of the agent, if the tags leave room for it."""
+    """Append the agent's version to the encoded tags, if it fits."""
     extended = meta + pack(version)
     return extended if version and meta.startswith(_MARKER) and len(extended) <= META_MAX else meta
 
 
 def decode_version(meta: bytes) -> str:
-    """Return the version of the agent that has sent this metadata; empty if it has none."""
+    """Return the serfmp version stored in a member's metadata, or "" if absent."""
     try:
         end = 1 + record_length(meta[1:]) if meta.startswith(_MARKER) else len(meta)
         return text(read_value(meta[end:])) if end < len(meta) else ""
