@@ -6,7 +6,10 @@ from typing import NamedTuple
 
 
 class Bound(NamedTuple):
-    """Documents what happens when a limit is exceeded. The constant's docstring begins with what it limits."""
+    """Annotates a limit constant with what happens on exceeding it.
+
+    The annotated constant's docstring must first say what is limited.
+    """
 
     beyond: str
     """What happens beyond the limit."""
@@ -16,7 +19,7 @@ class Bound(NamedTuple):
     """A formula for the worst-case memory use in bytes; empty if at most 0.1 MiB or covered by another limit.
 
     It is a product such as `it * 1024 * events.handlers.lanes:SLOTS`, where `it` is the annotated constant's value.
-    Numbers estimate the size of one item whose content an attacker chooses.
+    Literal numbers estimate one item's size, assuming malicious input.
     """
     process: str = ""
-    """The process that has the limit, if the package of the constant does not imply it (`scripts/bounds.py`)."""
+    """The process that enforces the limit. By default, `scripts/bounds.py` infers it from the package name."""

@@ -44,7 +44,7 @@ class UserError(SerfmpError):
     """The operator, or a caller of the library, gave an input that cannot be used."""
 
     advice = ""
-    """How to fix the error, if the message must keep Serf's wording. Commands print it on stderr."""
+    """How to fix the error. Printed separately, on stderr, so that the message can match Serf's."""
 
 
 class InternalError(SerfmpError):
@@ -56,7 +56,7 @@ class RootCause(Flag):
 
     NONE = 0
     MISSING = auto()
-    """A file, its content, a directory or a host name does not exist."""
+    """A path does not exist, a file is empty, or a host name does not resolve."""
     DENIED = auto()
     """This user may not open a file."""
 
@@ -83,7 +83,7 @@ def find_root_cause(*errors: BaseException) -> RootCause:
 
 
 def system_error_text(error: OSError) -> str:
-    """Return the reason of a system error as it appears in our messages: `connection refused`."""
+    """Return a short description of an OSError, such as `connection refused`."""
     return _WINSOCK_TEXTS.get(error.errno) or (error.strerror.lower() if error.strerror else str(error))
 
 
@@ -95,9 +95,11 @@ def command_failure_text(code: int | None, time_limit: float) -> str:
 
 
 def closest(name: str, known: Iterable[str]) -> str:
-    """Return the known name that `name` misspells or abbreviates; empty if none does, or several fit equally well.
+    """Return the entry of `known` that `name` probably misspells or abbreviates.
 
-    A name that is merely similar often means something else, as `dns_addr` does for `bind_addr`.
+    Return "" if no entry is close, or if several are equally close.
+
+    Matching is strict, because similar names such as `dns_addr` and `bind_addr` often mean different things.
     """
     typed = _normalize(name)
     allowed = 0 if len(typed) < 3 else 1 if len(typed) < 7 else 2

@@ -1,6 +1,6 @@
 """The table of features: when each is on, and what it adds to the processes of an agent.
 
-The core imports no feature. Each process asks this table for the classes of its parts, and knows them only by their
+The core imports no feature. Each process asks this table which feature classes to load, and knows them only by their
 base class. They are named as `module:Class`, so a feature that is off is not imported.
 """
 
@@ -25,9 +25,10 @@ if TYPE_CHECKING:
 
 
 class Feature(NamedTuple):
-    """An optional agent feature: when it is enabled, and the components that it adds to each process.
+    """Describes when an optional agent feature is enabled, and which components it adds to each process.
 
-    A separately enabled piece of a feature has its own entry. Components are created in the order of `FEATURES`.
+    Sub-features that are enabled separately, such as DNS and HTTP discovery, each have their own `Feature`. Components
+    are created in the order of `FEATURES`.
     """
 
     name: str
@@ -55,9 +56,12 @@ class Feature(NamedTuple):
     tables: tuple[str, ...] = ()
     """Names of the feature's state tables that are replicated from the detector to the rpc process."""
     counters: tuple[str, ...] = ()
-    """Counters, without `serfmp.`, that are exported as 0 from startup, so Prometheus sees their first increase."""
+    """Names of the counters to export as 0 from startup, so that Prometheus sees their first increase.
+
+    The names omit the `serfmp.` prefix.
+    """
     executor: tuple[type, str] | None = None
-    """A handler or check action type, and the `module:Class` that runs it, which is imported on first use."""
+    """Pairs an action type with the `module:Class` of its executor. The class is imported on first use."""
 
 
 def _has_probes(config: AgentConfig) -> bool:
@@ -144,7 +148,10 @@ def detector_parts(config: AgentConfig | CoreConfig) -> list[Any]:
 
 
 def worker_parts(config: AgentConfig, index: int, handled: Collection[EventKind | None]) -> list[Any]:
-    """Return the component classes that features add to worker `index`, which handles the `handled` event kinds."""
+    """Return the plug-in classes that worker number `index` must load for the enabled features.
+
+    `handled` lists the event kinds for which that worker has handlers.
+    """
     here = [feature for feature in FEATURES if feature.worker and (index == 0 or feature.is_in_all_workers)]
     return [_load(one.worker) for one in here if one.is_on(config) and one.for_handlers_of in {None, *handled}]
 
@@ -184,13 +191,13 @@ def list_counters(config: AgentConfig) -> list[str]:
 
 
 def unused_packages(config: AgentConfig) -> set[str]:
-    """Return the packages of features that this agent never imports."""
+    """Return the names of the packages that only disabled features need."""
     used = {name for feature in FEATURES if feature.is_on(config) for name in feature.packages}
     return {name for feature in FEATURES for name in feature.packages} - used
 
 
 def list_modules(config: AgentConfig) -> Iterator[str]:
-    """Yield the modules of features that processes import at their start."""
+    """Yield the names of the modules that enabled features need at startup."""
     for feature in FEATURES:
         if feature.is_on(config):
             worker = feature.worker if feature.for_handlers_of is None else ""

@@ -6,10 +6,10 @@ import math
 
 
 class Pace:
-    """A rate limiter that spaces actions `interval` seconds apart, but does not delay rare actions or short bursts.
+    """A rate limiter that allows short bursts, but slows sustained activity to one action per `interval` seconds.
 
-    Rare actions are at least `rare_interval` seconds apart on average. After an idle period, `burst` actions may run
-    without delay.
+    It resembles a bucket of `burst` tokens that gains one every `min(interval, rare_interval)` seconds. Once the bucket
+    is empty, the next action must wait `interval` seconds.
     """
 
     def __init__(self, interval: float, *, rare_interval: float, burst: int) -> None:
@@ -17,7 +17,7 @@ class Pace:
         self._cost = min(interval, rare_interval)
         self._burst = burst
         self.earliest = -math.inf
-        """Earliest time of the next action. The further it is in the past, the more may follow in a burst."""
+        """Earliest time for the next action. A time further in the past allows a longer burst."""
 
     def spend(self, now: float) -> None:
         """Record that an action ran at `now`, and update `earliest`, the time at which the next may run."""
