@@ -1,6 +1,6 @@
 """Keeps a service instance registered while the client connection that registered it (its *session*) is open.
 
-Sessions need no keep-alives: the kernel closes the connection when a program dies, but not when it is merely busy. If
+Sessions need no heartbeats: the kernel closes the connection when a program dies, but not when it is merely busy. If
 the rpc process or the agent restarts, registrations are kept for `LEASE` seconds so that their programs can reconnect.
 That countdown pauses while this process is stalled, because no program can connect then.
 
