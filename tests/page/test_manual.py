@@ -32,5 +32,6 @@ def test_the_site_has_no_dead_link_and_its_search_works_offline(browser):
         page.locator(f'[role=listbox] > :nth-child(-n+3) a[href*="/{name}.html"]').first.click()
         expect(page).to_have_url(re.compile(f"/{name}.html"))
     page.get_by_role("link", name="Internals", exact=True).first.click()
+    page.get_by_role("link", name="Next: Architecture").click()
     expect(page.locator("div.mermaid").first).to_be_visible()
     assert [url for url in requests if url.startswith("http")] == []
