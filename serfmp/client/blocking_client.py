@@ -95,7 +95,7 @@ class Client(BaseClient):
         """Held while the subscription connection (`_home`) and its I/O thread (`_shared`) are replaced."""
         self._is_single = False
         self.is_selected = False
-        """Whether the program called `fileno` in order to use `select`. Not public API."""
+        """Whether the program called `fileno` in order to use `select`. Internal."""
         self._holds_instance = False
         self._is_forked = False
         """Whether this is a forked child that has not connected yet. It may connect even if `reconnect` is off."""
