@@ -8,7 +8,8 @@ Annotations in this package spell such names as `serfmp.client.Name`, so that `t
 
 * Requests: `calls` defines the public ones, and `record_calls` the internal ones. `arguments` and `protocol` encode
   them.
-* Results: the `*_results` modules, `members` and `member_rows` define the result types, and `conversion` builds them.
+* Results: `agent_results`, `serf_results`, `service_results`, `value_results`,
+  `members` and `member_rows` define the result types, and `conversion` builds them.
   `errors` defines the exceptions. `query_outcomes` decides whether a query succeeded on each node.
 * Connecting: `environment` finds the agent, `dial` connects, and `tls` secures the connection. `base_client` decides
   when a call reconnects, and `link` reconnects in the background.
