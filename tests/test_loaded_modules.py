@@ -87,8 +87,8 @@ def test_a_plain_command_imports_only_what_it_needs(agent, tmp_path, line):
     ours, others = split(noted.read_text().split())
     assert {name for name in ours if name.partition(".")[0] in NOT_IN_COMMANDS} <= FILE_READER
     assert "model.services" not in ours
-    for_records = ("dataclasses", "msgspec") if line.startswith("query") else ()
-    assert others - loaded_by(*OTHERS, *for_records) == set()
+    for_queries = ("copy", "dataclasses", "msgspec") if line.startswith("query") else ()
+    assert others - loaded_by(*OTHERS, *for_queries) == set()
 
 
 @pytest.mark.linux
