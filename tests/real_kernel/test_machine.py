@@ -151,8 +151,10 @@ def ask(lb, query):
 
 def test_the_memory_limit_of_the_guide_ends_a_greedy_program_and_spares_the_agent(cluster):
     lb, web1 = cluster
+    # After an OOM kill, systemd stops the scope. Without the trap, its SIGTERM would race the echo.
     program = (
-        '#!/bin/sh\nread -r size\ndd if=/dev/zero of=/dev/null bs="$size" count=1 status=none\necho "$(id -un): $?"\n'
+        "#!/bin/sh\ntrap '' TERM\n"
+        'read -r size\ndd if=/dev/zero of=/dev/null bs="$size" count=1 status=none\necho "$(id -un): $?"\n'
     )
     web1.write("/usr/local/bin/report", program, 0o755)
     recipe = find_block("guides/safe-scripts.md", "cat > /etc/serfmp/tasks/report")
