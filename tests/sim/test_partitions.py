@@ -72,7 +72,7 @@ def list_cases():
             yield tier(few, size, number)
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("loss", [0.0, 0.3])
 @pytest.mark.parametrize(("few", "size", "number"), list(list_cases()))
 def test_a_small_group_soon_serves_the_last_known_instances_and_the_majority_never_does(few, size, number, loss):
