@@ -3,7 +3,7 @@
 See docs/internals/protocol/serf.md, Coalescing.
 
 Buffered events are published after `quiescent_period` passes without a new event, or when the node leaves. No event
-waits longer than `coalesce_period`. Only events wait: the member table, replicas, log and snapshot change at once.
+waits longer than `coalesce_period`. Only events wait: the member table, replicas, log and snapshot never do.
 Pending events are journaled, so they survive a detector restart.
 
 * Members: the events are the difference between the member as last published and as it is now. A node that joined and

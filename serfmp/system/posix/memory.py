@@ -2,7 +2,7 @@
 
 On Linux that is a memfd. Python has `os.memfd_create` only if the host that built it had the function, so the C library
 is the fallback. Other systems use `shm_open`, whose objects macOS cannot resize. The last resort is a temporary file
-that is removed at once.
+that is removed immediately.
 
 The limit of file size (`ulimit -f`) also applies to these files, but only when they grow, and not to their mappings.
 """

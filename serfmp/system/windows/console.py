@@ -1,7 +1,7 @@
 """Detects when the console window is closed, an event for which Python has no signal.
 
 Windows calls each attached process's control handlers on a new thread. It ends the process when a handler returns True,
-or after 5 s. Python's own handler returns at once, so the main thread would have no time to act.
+or after 5 s. Python's own handler returns immediately, so the main thread would have no time to act.
 """
 
 from __future__ import annotations
