@@ -126,7 +126,7 @@ class Departures(Struct, frozen=True):
     name_checks: bool = True
     """Whether to verify by ping that a former member still owns its address before syncing with it."""
     long_rejoin: bool = True
-    """Whether the node keeps trying to rejoin the members in its snapshot until all are found."""
+    """Whether the node keeps trying to rejoin each missing member in its snapshot, for up to `SEARCH_PERIOD`."""
     distrust: bool = True
     """Whether a node without a gossip key defends itself against invented members and forged messages."""
     repeats: bool = True
@@ -256,7 +256,7 @@ class CoreConfig(Struct, frozen=True):
     slot_limit: Annotated[int, Bound("new ones are refused", "serfmp.event.refused")] = 1024
     """Maximum number of events, or queries, with the same Lamport time."""
     consumers: tuple[str, ...] = CONSUMERS
-    """Names of the agent processes that receive events. Events are buffered until each process has subscribed."""
+    """Names of the agent processes that receive events. Events stay in the outbox until all acknowledge them."""
     outbox_limit: Annotated[
         int, Bound("the oldest is dropped for this process", "serfmp.outbox.dropped", "it * USER_EVENT_SIZE_CAP")
     ] = 65536

@@ -31,7 +31,7 @@ DEFAULT_WAIT: Final = 300.0
 _IGNORED: Final = frozenset(
     {"stale", "consistent", "cached", "pretty", "token", "near", "hash", "merge-central-config"}
 )
-"""Query parameters that are ignored here, because they do not filter results. `token` is checked earlier."""
+"""Query parameters that are ignored here, because they do not filter results. Other modules use `token` and `near`."""
 _DEFAULT_ONLY: Final = {"peer": "", "partition": "default", "ns": "default"}
 """Parameters for Consul features that serfmp lacks, each with the only value that is accepted."""
 _COMMON: Final = _IGNORED | {"index", "wait", "dc", *_DEFAULT_ONLY}

@@ -1,8 +1,8 @@
 """Tracks which members have stored and applied a write, for `-wait`, `-wait-applied` and `serfmp value status`.
 
-In each gossip interval, the node sends a *status request* to the peers that have not reached the requested `Goal`. A
-write counts as stored once it, or a newer write to the same key, is on the peer's disk. Status requests never trigger
-replication, because all peers would then fetch the value from the writer simultaneously.
+In each gossip interval, the node sends a *status request* to up to `ASKED_PER_ROUND` peers that have not reached the
+requested `Goal`. A write counts as stored once it, or a newer write to the same key, is on the peer's disk. Status
+requests never trigger replication, because all peers would then fetch the value from the writer simultaneously.
 
 Failed members are reported, but not waited for. However, an agent whose view may be stale could itself be partitioned.
 It reports success only once a majority of all members, including the failed ones, has the write.
