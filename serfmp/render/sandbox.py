@@ -5,6 +5,7 @@
   warns.
 - Filters return lists instead of generators, which have no length, are always true, and are empty at their second use.
 - A template may change its own lists and dicts. Tags and values are read-only, because renders share them.
+- Imported files are evaluated in each render. Jinja would keep their variables, and with them the first services.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping, MappingView
 from functools import wraps
+from types import MethodDescriptorType
 from typing import Any, Final, TypeGuard
 
 import jinja2
@@ -106,6 +108,20 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
         self.tests.update({**escapes.TESTS, **common_filters.TESTS})
         self.policies["json.dumps_kwargs"] = {"sort_keys": True, "default": escapes.to_plain}  # for `tojson`
 
+    def begin_render(self, lazy: Mapping[str, Callable[[], object]]) -> None:
+        """Forget all that earlier renders evaluated, and set the functions that compute the lazy variables."""
+        self.lazy = lazy
+        self.cache = {}
+
+    def call(self, context: jinja2.runtime.Context, function: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        """Call a function for a template. Raise `UserError` if it is a method that would change a `TextMap`."""
+        owner = getattr(function, "__self__", None)
+        if arguments and isinstance(function, MethodDescriptorType):  # as in `dict.update(tags, other)`
+            owner = arguments[0]
+        if isinstance(owner, TextMap) and function.__name__ not in _READING_METHODS:
+            raise UserError(f"tags, values and env are read-only; call {function.__name__}() on the result of copy()")
+        return super().call(context, function, *arguments, **keywords)
+
     def getattr(self, obj: object, attribute: str) -> object:
         """Resolve `obj.attribute` in a template to a member's field, a map entry or a method."""
         if isinstance(obj, Node) and attribute in obj.__struct_fields__:
@@ -113,10 +129,7 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
         if isinstance(obj, LazyList):
             obj = obj.to_list()  # for `append` and `sort`
         if attribute.endswith(_CALLED):
-            method = attribute.removesuffix(_CALLED)
-            if isinstance(obj, TextMap) and method not in _READING_METHODS:
-                raise UserError(f"tags, values and env are read-only; call {method}() on the result of copy()")
-            return super().getattr(obj, method)
+            return super().getattr(obj, attribute.removesuffix(_CALLED))
         if isinstance(obj, EntryMap) or (isinstance(obj, dict) and attribute in obj):
             return self.getitem(obj, attribute)
         return self._missing_field(obj, attribute) if _lacks(obj, attribute) else super().getattr(obj, attribute)
@@ -141,9 +154,9 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
         return self.undefined(f"{subject} has no field '{name}'; its fields are {fields}", node, name)
 
     def is_safe_attribute(self, obj: object, attr: str, value: object) -> bool:
-        """Let a template call `__setitem__` on lists and dicts that it created, since Jinja has no `x[key] = value`."""
-        is_own = type(obj) in {dict, list, EntryMap}
-        return (attr == "__setitem__" and is_own) or super().is_safe_attribute(obj, attr, value)
+        """Let a template call `__setitem__` on lists and dicts, since Jinja has no `x[key] = value`."""
+        is_container = type(obj) in {dict, list, EntryMap, TextMap}  # `call` explains that the last is read-only
+        return (attr == "__setitem__" and is_container) or super().is_safe_attribute(obj, attr, value)
 
 
 def _lacks(obj: object, name: object) -> TypeGuard[Node]:

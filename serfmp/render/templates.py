@@ -17,9 +17,10 @@ import inspect
 import os
 import re
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from functools import cache, partial
 from pathlib import Path
+from types import CodeType
 from typing import Final
 
 import jinja2
@@ -34,6 +35,22 @@ from serfmp.render.plan import HeldError
 from serfmp.render.sandbox import SELF, Sandbox
 
 _INCLUDES: Final = (syntax.Include, syntax.Import, syntax.FromImport, syntax.Extends)
+
+
+class _Loader(jinja2.FunctionLoader):
+    """Compiles each file only once, although each render needs new templates."""
+
+    def __init__(self, load: Callable[[str], tuple[str, str, None] | None]) -> None:
+        super().__init__(load)
+        self._code: dict[str, CodeType] = {}
+
+    def load(
+        self, environment: jinja2.Environment, name: str, globals: MutableMapping[str, object] | None = None
+    ) -> jinja2.Template:
+        if name not in self._code:
+            text, path, _ = self.get_source(environment, name)
+            self._code[name] = environment.compile(text, name, path)
+        return environment.template_class.from_code(environment, self._code[name], globals or {})
 
 
 class Source:
@@ -54,7 +71,7 @@ class Source:
         self._warn = warn
         self._warned_places: set[str] = set()
         self.texts: dict[str, str] = dict(texts or {})
-        self._environment = Sandbox(jinja2.FunctionLoader(self._load), self.texts, line_ends, round_trip_s)
+        self._environment = Sandbox(_Loader(self._load), self.texts, line_ends, round_trip_s)
         self.error: UserError | None = None
         try:
             self._compile(self._path.name, is_needed=True)
@@ -132,7 +149,7 @@ class Source:
         # A copy of the list, because a template may change it.
         values = {"members": list(members), SELF: me, "env": TextMap(os.environ), "serial": serial}
         read_services = read_services or partial(find_services, [(member, b"") for member in members])
-        self._environment.lazy = {"services": cache(read_services), "values": read_values}
+        self._environment.begin_render({"services": cache(read_services), "values": read_values})
         token = warn_in_template.set(self._warn_once)
         try:
             return self._environment.get_template(self._path.name).render(values).encode(errors="surrogateescape")

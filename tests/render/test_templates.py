@@ -246,3 +246,53 @@ def test_line_ends_follow_the_setting_and_warn_without_it(
     (tmp_path / "part.j2").write_bytes(b"a\r\n")
     assert compiled(tmp_path, "{% include 'part.j2' %}b\n", warnings, line_ends).render(NODES, "a", 0) == result
     assert ["line_ends" in text for text in warnings] == [True] * warns
+
+
+SHARED = """\
+{% set pool = services.web | passing %}{% set color = values['color'] %}
+{% set seen = [] %}{% set counter = namespace(n=0) %}{% set turn = cycler(1, 2, 3) %}
+{% macro count() %}{% set counter.n = counter.n + 1 %}{{ counter.n }}{% endmacro %}
+{% macro size() %}{{ services.web | length }}{% endmacro %}
+{{ values['color'] }}"""
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "{% from 'shared.j2' import pool, color %}{{ pool | length }} {{ color }}",
+        "{% import 'shared.j2' as shared %}{{ shared.color }} {{ shared.size() }}",
+        "{% import 'shared.j2' as shared with context %}{{ shared.color }}",
+        "{% import 'shared' ~ '.j2' | lower as shared %}{{ shared.color }}",
+        "{% import 'outer.j2' as outer %}{{ outer.color }}",
+        "{% include 'shared.j2' without context %}",
+        "{% extends 'shared.j2' %}",
+        "{% from 'shared.j2' import seen %}{% do seen.append(1) %}{{ seen }}",
+        "{% from 'shared.j2' import count, turn %}{{ count() }} {{ turn.next() }}",
+        "{% set own = [[1]] | first %}{% do own.append(2) %}{{ own }}",
+        "{% do members.pop() %}{% do services.web.pop() %}{{ members | length }} {{ services.web | length }}",
+    ],
+)
+def test_a_render_does_not_depend_on_earlier_renders(tmp_path, template):
+    (tmp_path / "shared.j2").write_text(SHARED)
+    (tmp_path / "outer.j2").write_text("{% import 'shared.j2' as inner %}{% set color = inner.color %}")
+    running = compiled(tmp_path, template)
+    for size, color in ((1, "blue"), (2, "green"), (2, "green")):
+        members = [node(name, **{"svc.web": "80"}) for name in ("a", "bb")[:size]]
+        arguments = members, "a", 7, TextMap(color=color).copy
+        assert running.render(*arguments) == compiled(tmp_path, template).render(*arguments)
+
+
+def test_the_imports_of_one_render_share_a_file(tmp_path):
+    (tmp_path / "shared.j2").write_text("{% set seen = [] %}")
+    text = "{% import 'shared.j2' as a %}{% import 'shared.j2' as b %}{% do a.seen.append(1) %}{{ b.seen }}"
+    assert render(tmp_path, text) == "[1]"
+
+
+@pytest.mark.parametrize(
+    "change",
+    ["dict.update(self.tags, role='db')", "(dict | attr('clear'))(self.tags)", "dict.pop(members[0].tags, 'role')"],
+)
+def test_a_template_cannot_keep_state_in_tags(tmp_path, change):
+    with pytest.raises(UserError, match="read-only"):
+        render(tmp_path, f"{{% do {change} %}}")
+    assert NODES[0].tags == {"role": "web", "dc": "x"}
