@@ -112,7 +112,7 @@ class ServiceHealth:
         return max(0.0, self._falls[-1] + seconds - now)
 
     def watches_others(self, now: float) -> bool:
-        """Return whether to poll frequently to see if this service is down on all other nodes too.
+        """Return whether to poll frequently to see if this service is down everywhere else too.
 
         A cluster-wide outage cancels the recovery delay imposed on flapping services. Polling also runs just after any
         failure, when other instances may be about to fail too.

@@ -2,6 +2,7 @@
 
 import pytest
 
+from serfmp.model.owned_tags import LocalService
 from serfmp.model.requests import DampingRequest, DrainRequest
 from serfmp.wire.tags import encode_tags
 from tests.detector.rig import Rig
@@ -37,3 +38,14 @@ def test_falls_before_the_end_of_a_drain_do_not_count():
     rig.core.request(("test", 2, 0), DrainRequest(drain=False), rig.now)
     rig.pass_time(0.1)
     assert (is_excused(rig, 0.2), is_excused(rig, 0.05)) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("drain", "expected"),
+    [({"service": "web"}, True), ({"service": "batch"}, False), ({"service": "batch", "owner": "rollout a"}, True)],
+)
+def test_an_operators_drain_of_another_service_excuses_no_fall(drain, expected):
+    rig = Rig(services=(LocalService("web", 80, is_checked=True), LocalService("batch", 81, is_checked=False)))
+    rig.alive(meta=encode_tags({"svc.web": "80"}, 5))
+    ask(rig, DrainRequest(drain=True, **drain))
+    assert is_excused(rig) is expected
