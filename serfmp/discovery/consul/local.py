@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from serfmp.discovery.consul import objects
 from serfmp.discovery.consul.query import ConsulQuery, Selection
-from serfmp.discovery.http.answers import RequestError, json_response, to_json
+from serfmp.discovery.http.answers import NO_SNIFFING, RequestError, json_response, to_json
+from serfmp.io.http_messages import HttpRequest, HttpResponse
 from serfmp.model.definitions import Registration, Verdict
 from serfmp.model.members import MemberStatus
 from serfmp.model.services.instances import Instance, instances_of
@@ -21,7 +22,6 @@ from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
     from serfmp.discovery.catalog import Catalog
-    from serfmp.io.http_messages import HttpRequest, HttpResponse
     from serfmp.process.child import Child
 
 _HEALTH_STATUS: Final = {Verdict.PASSING: 200, Verdict.WARNING: 429, Verdict.CRITICAL: 503}
@@ -59,16 +59,16 @@ class LocalRoutes:
 
     def health_by_id(self, request: HttpRequest, id: str) -> HttpResponse:
         """Return an instance with its checks."""
-        ConsulQuery(request, self._catalog)
+        query = ConsulQuery(request, self._catalog, "format")
         status, fields = self._health(self._require(id))
-        return replace(json_response(to_json(fields)), status=status)
+        return _health_response(query, status, fields)
 
     def health_by_name(self, request: HttpRequest, name: str) -> HttpResponse:
         """Return a service's local instances and their checks. The HTTP status reflects the least healthy instance."""
-        ConsulQuery(request, self._catalog)
+        query = ConsulQuery(request, self._catalog, "format")
         found = [self._health(one) for one in self._instances().values() if one.service == name.lower()]
         status = max((status for status, _ in found), default=404)
-        return replace(json_response(to_json([fields for _, fields in found])), status=status)
+        return _health_response(query, status, [fields for _, fields in found])
 
     def configured(self) -> dict[str, Instance]:
         """Return the service instances defined in the configuration or by `svc.NAME` node tags, by ID."""
@@ -105,3 +105,11 @@ class LocalRoutes:
         worst = max(verdicts, key=_HEALTH_STATUS.__getitem__, default=Verdict.PASSING)
         fields = {"AggregatedStatus": worst, "Service": self._service_fields(instance), "Checks": checks}
         return _HEALTH_STATUS[worst], dict(fields)
+
+
+def _health_response(query: ConsulQuery, status: int, details: object) -> HttpResponse:
+    """Return `details` as JSON or, with `format=text`, only the verdict that the HTTP status stands for."""
+    if query.options.text("format") != "text":
+        return replace(json_response(to_json(details)), status=status)
+    verdicts = {code: verdict for verdict, code in _HEALTH_STATUS.items()}
+    return HttpResponse(status, verdicts.get(status, "unknown service").encode(), headers=(NO_SNIFFING,))

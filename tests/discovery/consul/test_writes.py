@@ -124,6 +124,20 @@ def test_the_agent_runs_a_registered_check(directory):
     eventually(lambda: directory.get("/v1/agent/health/service/name/WEB").status == 503, DEADLINE_S, "it fails")
 
 
+@pytest.mark.parametrize("path", ["id/web", "name/web"])
+def test_local_health_is_available_as_json_and_as_text(directory, path):
+    """Consul's Go client always asks for `format=json`."""
+    assert send(directory.http, "service/register", WEB | {"Check": {"TTL": "10m"}}).status == 200
+    url = f"/v1/agent/health/service/{path}"
+    for verb, status, word in (("pass", 200, b"passing"), ("warn", 429, b"warning"), ("fail", 503, b"critical")):
+        assert send(directory.http, f"check/{verb}/service:web").status == 200
+        eventually(lambda wanted=status: directory.get(url).status == wanted, DEADLINE_S, verb)
+        as_json, as_text = directory.get(f"{url}?format=json"), directory.get(f"{url}?format=text")
+        assert (as_json.status, as_json.body) == (status, directory.get(url).body)
+        assert (as_text.status, as_text.body) == (status, word)
+    assert directory.get(f"{url}2?format=text").status == 404
+
+
 @pytest.mark.parametrize(
     ("path", "body", "status", "reason"),
     [
