@@ -85,3 +85,44 @@ tests:
         eval_time: 6m
         exp_samples:
           - {labels: '{alertname="SerfmpCertificateExpiring"}', value: 1}
+  # Only the agent that is still scraped, and exports all its services, reports the service that has gone.
+  - interval: 1m
+    input_series:
+      - series: 'serfmp_service_instances{instance="stays",service="web",state="passing"}'
+        values: "1x5 stale"
+      - series: 'serfmp_services_omitted{instance="stays"}'
+        values: "0x70"
+      - series: 'serfmp_service_instances{instance="retired",service="web",state="passing"}'
+        values: "1x5 stale"
+      - series: 'serfmp_services_omitted{instance="retired"}'
+        values: "0x5 stale"
+      - series: 'serfmp_service_instances{instance="crowded",service="web",state="passing"}'
+        values: "1x5 stale"
+      - series: 'serfmp_services_omitted{instance="crowded"}'
+        values: "0x5 1x64"
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="SerfmpServiceDown",instance="stays"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 70m
+  # Answers of "no" neither raise the alert, not even right after an upgrade, nor hide real failures.
+  - interval: 1m
+    input_series:
+      - series: 'serfmp_events_failed_total{instance="says-no"}'
+        values: "0x3 0+1000x10"
+      - series: 'serfmp_events_answered_no_total{instance="says-no"}'
+        values: "_x4 0+1000x10"
+      - series: 'serfmp_events_failed_total{instance="also-fails"}'
+        values: "0+1001x14"
+      - series: 'serfmp_events_answered_no_total{instance="also-fails"}'
+        values: "0+1000x14"
+      - series: 'serfmp_events_failed_total{instance="older-agent"}'
+        values: "0+1x14"
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="SerfmpHandlersFail",instance="also-fails"}', value: 1}
+          - {labels: '{alertname="SerfmpHandlersFail",instance="older-agent"}', value: 1}
