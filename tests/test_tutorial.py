@@ -30,8 +30,17 @@ PAGE = (ROOT / TUTORIAL).read_text()
 
 BLOCK = re.compile(r"^```sh\n# On (.*?)\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.MULTILINE | re.DOTALL)
 
-READING = ("serfmp members", "serfmp services", "serfmp doctor", "serfmp rollout -show", "for n in", "curl")
-"""How the blocks begin that change nothing. They are repeated until gossip has brought what they must print."""
+READING = (
+    "serfmp members",
+    "serfmp services",
+    "serfmp doctor",
+    "serfmp rollout -show",
+    "for n in",
+    "curl",
+    "dig",
+    "redis-cli",
+)
+"""How the blocks begin that are safe to repeat. They are repeated until gossip has brought what they must print."""
 
 INVALID_VERSIONS = ("", "..", "../v1", "v1/../v2", "/etc", "-f", "--help", "v1\nv2", "junk\nv1", "v1;id", "v*")
 

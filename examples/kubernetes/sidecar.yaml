@@ -10,7 +10,11 @@ data:
     [[event_handlers]]
     name = "color"
     on = ["value:app/color"]
-    run = "cd /shared && cat > color.new && mv color.new color"
+    # The handler also runs for longer keys, such as app/colors, and with empty input after a delete.
+    run = '''
+    if [ "$SERF_VALUE_KEY" != app/color ] || [ "$SERF_VALUE_DELETED" ]; then exit 0; fi
+    cd /shared && cat > color.new && mv color.new color
+    '''
 ---
 apiVersion: apps/v1
 kind: Deployment

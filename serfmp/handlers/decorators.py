@@ -64,7 +64,7 @@ class _Decorator:
     - `user_event` takes event names. The handler receives a `UserEvent`.
     - `query` and `rollout` take names. The handler receives a `Query`, and returns bytes, a string or None.
       A `query` handler also runs for rollouts, but a `rollout` handler does not run for plain queries.
-    - `value` takes key prefixes. The handler receives a `ValueChange`.
+    - `value` takes key prefixes. The handler receives a `ValueChange`, also for longer keys and for deletes.
     - `service_change` takes service names. The handler receives a `ServiceChange`.
     - The `member_…` decorators take no names. The handler receives a `MemberEvent`.
 

@@ -15,15 +15,6 @@ EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 ODD = ["ns", "web1", "Web1", "WEB1", "a b", "x\nevil A 6.6.6.6", "@", "*", "$INCLUDE", "#", "", "k\udcf6ln", "n" * 200]
 NAMES = sorted({*ODD, haproxy_name("a b"), zone_label("a b")})
 BAD_PORTS = ["80\nevil A 6.6.6.6", "0", "²", '80"\nevil: [', "", "65536"]
-ZONE = """\
-$ORIGIN example.test.
-@  5 SOA ns hostmaster {{ serial }} 60 60 3600 5
-@  5 NS  ns
-ns 5 A   127.0.0.1
-{% for label, m in members | labeled('zone_label', taken=['ns']) if m.address is ip %}
-{{ label }} 5 A {{ m.address }}
-{% endfor %}
-"""
 
 
 def render(template, service, tmp_path):
@@ -57,13 +48,13 @@ def test_haproxy_has_a_server_for_each_member_with_a_port(tmp_path, monkeypatch)
 
 @pytest.mark.integration
 def test_each_name_of_the_zone_has_the_address_of_one_member(tmp_path):
-    (tmp_path / "zone.j2").write_text(ZONE)
-    path = render(tmp_path / "zone.j2", "web", tmp_path)
-    check("nsd-checkzone", "example.test", path)
-    records = [words for words in map(str.split, path.read_text().splitlines()) if words[2:3] == ["A"]]
-    addresses = {name: address for name, _, _, address in records}
-    assert len(addresses) == len(records) == len(NAMES) + len(BAD_PORTS) + 1
-    assert (addresses["ns"], addresses["web1"]) == ("127.0.0.1", f"127.0.1.{NAMES.index('web1') + 1}")
+    path = render("dns/cluster.zone.j2", "web", tmp_path)
+    check("nsd-checkzone", "cluster.internal", path)
+    records = [words for words in map(str.split, path.read_text().splitlines()) if words[1:2] == ["A"]]
+    nodes = [(name, address) for name, _, address in records if name.endswith(".node")]
+    assert len(dict(nodes)) == len(nodes) == len(NAMES) + len(BAD_PORTS)
+    assert dict(nodes)["web1.node"] == f"127.0.1.{NAMES.index('web1') + 1}"
+    assert [name for name, _, _ in records if not name.endswith(".node")] == ["ns", *["web"] * len(NAMES)]
 
 
 @pytest.mark.integration

@@ -18,6 +18,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import psutil
 import pytest
 
 from tests.harness import Agent, Endpoint, Launcher, eventually
@@ -70,6 +71,7 @@ class Balancer:
         self.directory = directory
         self.front = launch.options("front").bind
         self.environment = {**os.environ, "DIR": str(directory), "BIND": str(self.front)}
+        self.environment["USER"] = psutil.Process().username()
         self.agent = launch.serfmp("balancer")
         self.renderer: subprocess.Popen[bytes] | None = None
         self.statuses: Counter[int] = Counter()
@@ -134,6 +136,7 @@ def test_no_reload_is_lost_if_the_next_one_follows_at_once(launch: Launcher, tmp
             file.write_text(f"{text}    http-request return status 200 content-type text/plain string {number}\n")
             subprocess.run(RELOAD, shell=True, check=True, env=found.environment)
         eventually(lambda: found.ask() == "20", DEADLINE_S, "haproxy has the last file")
+        assert psutil.Process(int((found.directory / "haproxy.pid").read_text())).uids().effective != 0
     finally:
         os.kill(int((found.directory / "haproxy.pid").read_text()), signal.SIGTERM)
 

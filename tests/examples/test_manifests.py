@@ -1,7 +1,9 @@
 """The container examples provide what handlers need. CI has no kubelet, so these tests read the manifests."""
 
+import os
 import re
 import subprocess
+import tomllib
 
 import pytest
 import yaml
@@ -46,6 +48,23 @@ def test_the_network_policy_lists_every_port_of_the_agent():
     allowed = {(port["port"], port.get("protocol", "TCP")) for rule in rules for port in rule["ports"]}
     (agent,) = STATEFUL_SET["spec"]["template"]["spec"]["containers"]
     assert allowed == {(port["containerPort"], port.get("protocol", "TCP")) for port in agent["ports"]}
+
+
+@pytest.mark.integration
+@pytest.mark.linux
+@pytest.mark.parametrize("recipe", ["sidecar", "apply", "guide"])
+def test_a_value_handler_ignores_longer_keys_and_deletes(tmp_path, recipe):
+    guide = re.search(r"(?ms)^\[\[event_handlers.*?(?=^END)", (ROOT / "docs/guides/values.md").read_text())[0]
+    key, script = {
+        "sidecar": ("app/color", tomllib.loads(CONFIG_MAP["data"]["shop.toml"])["event_handlers"][0]["run"]),
+        "apply": ("app/config", (ROOT / "examples/configuration/apply").read_text()),
+        "guide": ("app/config", tomllib.loads(guide)["event_handlers"][0]["run"]),
+    }[recipe]
+    for written, value in ((key, "1"), (f"{key}-staging", "2"), (f"{key}.old", ""), (key, "")):
+        variables = {"SERF_VALUE_KEY": written, "SERF_VALUE_DELETED": "" if value else "1", "STATE_DIRECTORY": "."}
+        command = ["sh", "-c", script.replace("/shared", ".")]
+        subprocess.run(command, input=value.encode(), cwd=tmp_path, env=os.environ | variables, check=True)
+        assert [path.read_text() for path in tmp_path.iterdir()] == ["1"]
 
 
 @pytest.mark.integration

@@ -2,6 +2,7 @@
 
 A block that is followed by its output runs again until it prints that. All others run once, and must succeed.
 The commands use fixed ports and directories, so each example has its own if the test may create namespaces.
+The sections "On real hosts" run in `test_on_real_hosts.py`.
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ class Shell:
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_commands_of_an_example_print_what_its_readme_shows(name: str, tmp_path: Path) -> None:
     require(*PROGRAMS[name])
-    page = (ROOT / "examples" / name / "README.md").read_text()
+    page = (ROOT / "examples" / name / "README.md").read_text().partition("## On real hosts")[0]
     blocks = BLOCK.findall(page)
     assert sum(bool(expected) for _, expected in blocks) == page.count("```text") > 0
     assert 2 * (len(blocks) + page.count("```text")) == page.count("```"), "a block is not run"
