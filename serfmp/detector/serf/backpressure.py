@@ -3,12 +3,14 @@
 Otherwise a fast sender would overflow the broadcast queue, and events would be dropped before every member had them.
 The event itself never waits, and no request is rejected.
 
-While the backlog is large, each queued event reserves the time that its transmissions will take at the `gossip_budget`
+While the backlog is large, each local event reserves the time that its transmissions will take at the `gossip_budget`
 bandwidth limit. An answer is delayed until the earlier reservations have elapsed. So a single sender waits a few
 milliseconds per event, and nobody waits while traffic stays within the limit. Waiting for the queue to shrink would
 instead stall a sender for whole seconds, because queued events take turns and leave the queue together.
 
-Events of other nodes reserve time too, because every node retransmits every event.
+Relayed events reserve time only when the queue is nearly full. Waiting here cannot slow their sender, so one host's
+bulk import must not delay the small senders on all others. But if many hosts flood together, nearly all events in each
+queue are relayed ones, and the local events alone would reserve too little.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ BACKLOG: Final = 2048
 
 The queue and each receiver's deduplication buffer can each hold twice as many.
 """
+NEARLY_FULL: Final = 1.5
+"""Queue size, as a multiple of `BACKLOG`, above which relayed events also reserve time."""
 HIGHEST_RATE: Final = 1536 * 1024
 """The highest rate, in bytes per second, at which gossip can retransmit.
 
@@ -51,10 +55,10 @@ class Backpressure:
         seconds = min(self._reserved_until - self._context.now, limit)
         return seconds if seconds >= SHORTEST_WAIT else 0.0
 
-    def reserve(self, size: int) -> None:
+    def reserve(self, size: int, *, is_relayed: bool) -> None:
         """During a backlog, throttle event-sending clients by the time needed to gossip `size` more bytes."""
         queue, now = self._queue, self._context.now
-        if queue.size <= BACKLOG:
+        if queue.size <= BACKLOG * (NEARLY_FULL if is_relayed else 1):
             return
         peers = self._members.counts[MemberStatus.ALIVE] - 1
         # A single peer has an event after the first copy. With more peers, an event needs all its transmissions, and a

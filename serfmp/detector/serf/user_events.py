@@ -67,13 +67,13 @@ class UserEvents:
         if len(encoded) > limit:
             raise UserError(f"encoded user event exceeds configured limit of {limit} bytes after encoding")
         self._accept(event, own=True)
-        self._broadcast(encoded)
+        self._broadcast(encoded, own=True)
 
     def receive(self, event: UserEvent, encoded: bytes) -> bool:
         """Handle an event from gossip; `encoded` is the received message. Return whether it is new."""
         new = self._accept(event, own=False)
         if new:
-            self._broadcast(encoded, self._context.sender)
+            self._broadcast(encoded, self._context.sender, own=False)
         return new
 
     def replay(self, slot: EventSlot) -> None:
@@ -96,9 +96,9 @@ class UserEvents:
         self._coalescing.user_event(known)
         return True
 
-    def _broadcast(self, encoded: bytes, sender: Endpoint | None = None) -> None:
+    def _broadcast(self, encoded: bytes, sender: Endpoint | None = None, *, own: bool) -> None:
         self._gossip.enqueue(self._queue, encode(User(encoded)), sender=sender)
-        self.backpressure.reserve(len(encoded))
+        self.backpressure.reserve(len(encoded), is_relayed=not own)
 
     def slots(self) -> tuple[EventSlot, ...]:
         """Return the recent user events to send in a push/pull, grouped by Lamport time."""
@@ -126,4 +126,5 @@ class UserEvents:
             if event.time >= now - (OWN_REPEAT_PERIOD if event.own else OTHERS_REPEAT_PERIOD)
         ]
         for event in sorted(latest, key=lambda event: event.ltime):
-            self._broadcast(encode_serf(UserEvent(event.ltime, event.name, event.payload, event.coalesce)))
+            encoded = encode_serf(UserEvent(event.ltime, event.name, event.payload, event.coalesce))
+            self._broadcast(encoded, own=event.own)

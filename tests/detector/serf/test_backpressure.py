@@ -44,11 +44,22 @@ def test_local_delivery_errors_and_other_requests_do_not_wait():
     assert send(rig, [2502], CoordinateRequest("peer-0")) == 1
 
 
-def test_events_of_other_nodes_use_up_the_budget_too():
+def relaying(count):
     rig = rig_with(4)
-    for ltime in range(1, 2500):
+    for ltime in range(1, count):
         rig.serf(UserEvent(ltime, "load", bytes(400), coalesce=False))
-    assert send(rig, [0]) == 0
+    return rig
+
+
+def test_during_the_flood_of_another_node_clients_wait_only_for_local_events():
+    rig = relaying(3000)
+    assert send(rig, [0, 1]) == 1
+    rig.pass_time(0.02)
+    assert len(rig.answers()) == 1
+
+
+def test_events_of_other_nodes_use_up_the_budget_when_the_queue_is_nearly_full():
+    assert send(relaying(3200), [0]) == 0
 
 
 @pytest.mark.parametrize("failed", [0, 3])
