@@ -59,6 +59,17 @@ class RootCause(Flag):
     """A path does not exist, a file is empty, or a host name does not resolve."""
     DENIED = auto()
     """This user may not open a file."""
+    TRANSIENT = auto()
+    """A disk or mount has failed or is full, or the host is out of descriptors, processes or memory."""
+
+
+_ROOT_CAUSES: dict[int | None, RootCause] = {
+    errno.ENOENT: RootCause.MISSING,
+    errno.EACCES: RootCause.DENIED,
+    **dict.fromkeys((errno.EIO, errno.ESTALE, errno.ENOTCONN, errno.EHOSTDOWN, errno.ETIMEDOUT), RootCause.TRANSIENT),
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT, errno.ENOLCK), RootCause.TRANSIENT),
+    **dict.fromkeys((errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM), RootCause.TRANSIENT),
+}
 
 
 class CausedError(UserError):
@@ -75,11 +86,16 @@ def find_root_cause(*errors: BaseException) -> RootCause:
     for error in errors:
         if isinstance(error, CausedError):
             found |= error.root_cause
-        elif isinstance(error, OSError) and error.errno in {errno.ENOENT, errno.EACCES}:
-            found |= RootCause.MISSING if error.errno == errno.ENOENT else RootCause.DENIED
+        elif isinstance(error, OSError):
+            found |= _ROOT_CAUSES.get(error.errno, RootCause.NONE)
         if isinstance(error, UserError) and error.__context__ is not None:
             found |= find_root_cause(error.__context__)
     return found
+
+
+def is_transient(error: BaseException) -> bool:
+    """Return whether the host caused an error in a way that may pass without anyone changing a file."""
+    return RootCause.TRANSIENT in find_root_cause(error)
 
 
 def system_error_text(error: OSError) -> str:

@@ -11,6 +11,7 @@ from tests.harness.agents import ROOT
 
 pytestmark = pytest.mark.integration
 
+UNREADABLE = "/proc/self/mem"  # reading its first bytes fails with EIO
 TOKEN = {"rpc_auth_file": "FILE"}
 NEEDS_KEYS = {"bind": "0.0.0.0", "orchestration": True, "state_dir": "FILE.d", "event_handlers": ["rollout:a=true"]}
 CHECK = {"services": [{"name": "web", "port": 443, "check": {"http": "https://localhost/", "tls_ca": "FILE"}}]}
@@ -28,6 +29,8 @@ CHECK = {"services": [{"name": "web", "port": 443, "check": {"http": "https://lo
         (CHECK, None, 1),
         ({"rpc_tls_cert": "FILE", "rpc_tls_key": "FILE"}, None, 1),
         ({"log_file": "FILE/log"}, None, 1),
+        pytest.param({"keyring_file": UNREADABLE}, None, 1, marks=pytest.mark.linux),
+        pytest.param({"tags_file": UNREADABLE}, None, 1, marks=pytest.mark.linux),
         ({"interface": "late0"}, None, 1),
         ({"advertise": "no..host"}, None, 1),
         ({"event_handlers": [{"run": "true", "cwd": "FILE"}]}, None, 1),
