@@ -17,6 +17,7 @@ from __future__ import annotations
 import os
 import random
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import serfmp
@@ -45,6 +46,7 @@ from serfmp.process.table import Table
 from serfmp.process.timeouts import with_timeout
 from serfmp.system.host import boot_id
 from serfmp.system.paths import replace_file
+from serfmp.system.rereading import read_with_retries
 from serfmp.wire.networks import is_public
 
 if TYPE_CHECKING:
@@ -296,7 +298,8 @@ def _read_state_files(child: Child, config: CoreConfig, parts: list[type[Detecto
     for part in parts if config.has_state_dir else ():
         for name, use in part.state_files(config).items():
             try:
-                files[name] = read_state(f"{child.config.state_dir}/{name}", STATE_FORMAT) or b""
+                read = partial(read_state, f"{child.config.state_dir}/{name}", STATE_FORMAT)
+                files[name] = read_with_retries(read) or b""
             except UserError as error:
                 if not use.is_cache:
                     if not isinstance(error, DamagedFileError):

@@ -26,6 +26,7 @@ from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.process.background import BackgroundThread
 from serfmp.system import files
 from serfmp.system.paths import containing_directory, is_own_file, open_file, replace_file
+from serfmp.system.rereading import read_with_retries
 from serfmp.wire.address import join_host_port, to_text
 from serfmp.wire.snapshot import CLOCK_MAX, LEAVE, SnapshotState, replay, whole_lines
 
@@ -150,7 +151,7 @@ class SnapshotWriter:
             self._read()
             return
         try:
-            self._begin(load(self._path, self._rejoin), "")
+            self._begin(read_with_retries(lambda: load(self._path, self._rejoin)), "")
         except OSError as error:
             self._begin(None, system_error_text(error))
 

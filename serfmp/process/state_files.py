@@ -5,7 +5,8 @@ to the version is not mistaken for a newer format. Files are replaced atomically
 the new content.
 
 A damaged file is renamed to `NAME.damaged`, and then counts as missing. A file that cannot be read, or has another
-version, causes an error and is left in place: the caller must not overwrite it.
+version, causes an error and is left in place: the caller must not overwrite it. Event loops wait out stalls and
+transient errors instead, because their callers would mistake such a file for an empty one.
 
 `read_state` and `write_state` block. Event loops use `StateFile`, which calls them on a thread. The supervisor locks
 the directory (`serfmp.agent.state_directory`), and each file has one process that writes it.
@@ -18,10 +19,10 @@ import re
 import zlib
 from contextlib import suppress
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final, Generic, TypeVar
 
 from serfmp.bound import Bound
-from serfmp.errors import UserError, system_error_text
+from serfmp.errors import UserError, is_transient, system_error_text
 from serfmp.process.timeouts import with_timeout
 from serfmp.system import files
 from serfmp.system.paths import containing_directory, exchange_file, is_own_file, open_file
@@ -32,13 +33,16 @@ if TYPE_CHECKING:
     from serfmp.model.questions import Callback
     from serfmp.process.child import Child
 
-    T = TypeVar("T")
+T = TypeVar("T")
 
 SIZE_LIMIT: Final[Annotated[int, Bound("it is not written; a larger file counts as damaged")]] = 32 * 1024 * 1024
 """Maximum size of a file in `state_dir`."""
 
 DISK_TIMEOUT: Final = 10.0
 """Seconds after which a caller gets an error instead of waiting for the disk. The operation may still complete."""
+
+READ_RETRY: Final = 1.0
+"""Seconds before a read is retried after a transient error."""
 
 DIRECTORY_MODE: Final = 0o700
 
@@ -103,8 +107,10 @@ def write_state(path: str, version: int, content: bytes | None) -> None:
         raise UserError(f"cannot write {path}: {system_error_text(error)}") from None
 
 
-def list_state_files(child: Child, prefix: str, callback: Callback[list[str]]) -> None:
-    """Call `callback(names, error)` with the sorted names of the files that begin with `prefix`."""
+def list_state_files(
+    child: Child, prefix: str, callback: Callback[list[str]], on_delay: Callable[[str], None] = lambda _error: None
+) -> None:
+    """Call `callback(names, error)` with the sorted names that begin with `prefix`. Retry like `StateFile.load`."""
     directory = child.config.state_dir
 
     def list_names() -> list[str]:
@@ -115,13 +121,80 @@ def list_state_files(child: Child, prefix: str, callback: Callback[list[str]]) -
         except OSError as error:
             raise UserError(f"cannot read {directory}: {system_error_text(error)}") from None
 
-    child.disk.submit(list_names, _limit_wait(child, f"cannot read {directory}", callback))
+    def on_listed(names: list[str] | UserError) -> None:
+        if isinstance(names, UserError):
+            callback(None, str(names))
+        else:
+            callback(names, "")
+
+    _Read(child, directory, list_names, on_listed, on_delay).start()
 
 
-def _limit_wait(child: Child, failure: str, callback: Callback[T]) -> Callback[T]:
-    """Wrap `callback` so that it runs once: with the result, or with an error after `DISK_TIMEOUT` seconds."""
-    error = f"{failure}: the disk has not responded for {DISK_TIMEOUT:g} s"
-    return with_timeout(child.loop, DISK_TIMEOUT, callback, error)
+class _Read(Generic[T]):
+    """Calls `read()` on the disk thread until it returns or fails permanently, and passes either to `on_end`.
+
+    A stalled read is awaited, not repeated: it occupies the only thread, and may yet rename a damaged file.
+    """
+
+    def __init__(
+        self,
+        child: Child,
+        path: str,
+        read: Callable[[], T],
+        on_end: Callable[[T | UserError], None],
+        on_delay: Callable[[str], None],
+    ) -> None:
+        self._child = child
+        self._path = path
+        self._read = read
+        self._on_end = on_end
+        self._on_delay = on_delay
+        self._last_error = ""
+
+    def start(self) -> None:
+        self._watch_for_stall()
+        self._child.disk.submit(self._attempt, self._on_attempt)
+
+    def _watch_for_stall(self) -> None:
+        self._stall_timer = self._child.loop.call_later(DISK_TIMEOUT, self._on_stall)
+
+    def _on_stall(self) -> None:
+        self._watch_for_stall()
+        self._report_delay(f"cannot read {self._path}: {_describe_stall()}")
+
+    def _attempt(self) -> tuple[T | UserError]:
+        try:
+            return (self._read(),)
+        except UserError as error:
+            return (error,)
+
+    def _on_attempt(self, outcome: tuple[T | UserError] | None, thread_error: str) -> None:
+        self._stall_timer.cancel()
+        if outcome is None:  # the host has no thread left, or too many calls are waiting
+            self._retry(f"cannot read {self._path}: {thread_error}")
+            return
+        (result,) = outcome
+        if isinstance(result, UserError) and is_transient(result):
+            self._retry(str(result))
+            return
+        if self._last_error and not isinstance(result, UserError):
+            self._child.log("INFO", "agent", f"{self._path} is readable again")
+        self._on_end(result)
+
+    def _retry(self, error: str) -> None:
+        self._child.loop.call_later(READ_RETRY, self.start)
+        self._report_delay(error)
+
+    def _report_delay(self, error: str) -> None:
+        self._child.metrics.counters["serfmp.state.errors"] += 1
+        if error != self._last_error:
+            self._last_error = error
+            self._child.log("ERR", "agent", f"{error}; the work that depends on it waits until it is readable")
+        self._on_delay(error)
+
+
+def _describe_stall() -> str:
+    return f"the disk has not responded for {DISK_TIMEOUT:g} s"
 
 
 class StateFile:
@@ -146,27 +219,26 @@ class StateFile:
         self._last_save = 0
         self._last_error = ""
 
-    def load(self, callback: Callback[bytes]) -> None:
-        """Call `callback(content, error)`. A missing or damaged file gives None without an error."""
+    def load(self, callback: Callback[bytes], on_delay: Callable[[str], None] = lambda _error: None) -> None:
+        """Call `callback(content, error)`. A missing or damaged file gives None without an error.
 
-        def read() -> bytes | DamagedFileError | None:
-            try:
-                return read_state(self.path, self._version)
-            except DamagedFileError as error:
-                return error
+        `error` is permanent, such as a newer format or another owner. After a transient error, or each `DISK_TIMEOUT`
+        of a stall, call `on_delay(error)` and keep trying.
+        """
 
-        def on_read(result: bytes | DamagedFileError | None, error: str) -> None:
+        def on_read(result: bytes | UserError | None) -> None:
             if isinstance(result, DamagedFileError):
                 self.was_damaged = True
                 self._child.metrics.counters["serfmp.state.damaged"] += 1
                 self._child.log("ERR", "agent", f"{result}; continuing without its contents")
-                result = None
-            elif error:
-                self._report(error)
-            callback(result, error)
+                callback(None, "")
+            elif isinstance(result, UserError):
+                self._report(str(result))
+                callback(None, str(result))
+            else:
+                callback(result, "")
 
-        finish = _limit_wait(self._child, f"cannot read {self.path}", on_read)
-        self._child.disk.submit(read, finish)
+        _Read(self._child, self.path, lambda: read_state(self.path, self._version), on_read, on_delay).start()
 
     def save(self, content: bytes | None, callback: Callable[[str], None]) -> None:
         """Replace the content. Call `callback(error)` when it is on the disk, or when that has failed.
@@ -181,7 +253,8 @@ class StateFile:
             self._report(error)
             callback(error)
 
-        finish = _limit_wait(self._child, f"cannot write {self.path}", on_written)
+        timeout_error = f"cannot write {self.path}: {_describe_stall()}"
+        finish = with_timeout(self._child.loop, DISK_TIMEOUT, on_written, timeout_error)
         self._callbacks[number] = lambda error: finish(None, error)
         self._next = [content]
         self._write_next()

@@ -19,6 +19,7 @@ import msgspec
 
 from serfmp.bound import Bound
 from serfmp.system import files
+from serfmp.system.rereading import read_with_retries
 from serfmp.system.task_calls import Report
 
 RUNTIME: Final = Path("/run/serfmp-tasks")
@@ -115,5 +116,5 @@ def load_record(run_id: str) -> Record | None:
     """Return a run's saved output and result; None if they are missing, or damaged by a power failure."""
     for directory in (_IN_MEMORY, _ON_DISK):
         with suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode((directory / run_id).read_bytes(), type=Record)
+            return msgspec.json.decode(read_with_retries((directory / run_id).read_bytes), type=Record)
     return None

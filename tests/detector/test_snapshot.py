@@ -27,6 +27,7 @@ from serfmp.wire.serf_messages import UserEvent
 from tests.detector.rig import OWN, Rig
 from tests.harness import eventually
 from tests.harness.files import lines
+from tests.harness.read_faults import fail_opens, first_times
 
 if TYPE_CHECKING:
     from serfmp.process.child import Child
@@ -174,6 +175,15 @@ def test_a_file_that_cannot_be_read_stays_as_it_is_until_it_can(
     names = "acd" if has_predecessor else "ad"
     assert lines(path) == [*(f"alive: {name} 1.2.3.4:5" for name in names), "clock: 7", *CLOCKS[1:]]
     assert [level for level, _ in writing.logs] == ["ERR", "INFO"]
+
+
+def test_an_agent_starts_with_its_members_after_one_failed_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "s").write_text("alive: a 1.2.3.4:5\n")
+    fail_opens(monkeypatch, "s", first_times(1))
+    writing = Writing(tmp_path / "s")
+    assert (list(writing.writer.state.alive), writing.logs) == (["a"], [])
 
 
 def test_a_long_file_is_replaced_by_a_short_one_with_the_same_state(tmp_path: Path) -> None:

@@ -122,6 +122,7 @@ class Stage:
         """Run the event loop until the condition is true."""
 
         def run_once() -> Any:
+            self._hub.send_snapshots()
             self.loop.call_later(0.005, lambda: None)
             self.loop.run_once()
             return condition()

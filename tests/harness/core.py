@@ -48,7 +48,7 @@ class CoreState:
 
     def table(self, name: str) -> dict[str, Any]:
         """Return the rows of a named table."""
-        return self.tables[name]
+        return self.tables.get(name, {})
 
     def request(self, id: RequestId, request: Request, _now: float) -> None:
         """Record a request as the frame that contained it."""

@@ -1,5 +1,6 @@
 """A state file has its old or its new content, and damage is never read as content."""
 
+import errno
 import threading
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from serfmp.process.loop import Loop
 from serfmp.process.metrics import Metrics
 from serfmp.process.state_files import (
     DISK_TIMEOUT,
+    READ_RETRY,
     DamagedFileError,
     StateFile,
     list_state_files,
@@ -19,6 +21,7 @@ from serfmp.process.state_files import (
     write_state,
 )
 from tests.harness import eventually
+from tests.harness.read_faults import fail_opens, first_times
 
 
 @pytest.mark.parametrize("content", [b"", b"\n", b"serfmp-state 00000000 1\n", bytes(range(256))])
@@ -134,3 +137,45 @@ def test_a_damaged_file_is_logged_and_neither_loaded_nor_listed(tmp_path):
     assert results == [(None, ""), (b"record", ""), "", (["rollout-b"], "")]
     assert [file.was_damaged for file in files] == [True, False, False]
     assert [line.split(";")[0] for line in child.lines] == [f"ERR {tmp_path}/rollout-a is corrupt"]
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ESTALE, errno.EMFILE])
+def test_a_read_is_retried_after_transient_errors(tmp_path, monkeypatch, code):
+    child, results = Process(tmp_path), []
+    file = StateFile(child, "values", 1)
+    write_state(file.path, 1, b"kept")
+    fail_opens(monkeypatch, "values", first_times(3), code)
+
+    def skip_pause(_error):
+        child.skipped += READ_RETRY
+
+    file.load(lambda *result: results.append(result), skip_pause)
+    child.until(lambda: results)
+    assert results == [(b"kept", "")]
+    assert [line.split()[0] for line in child.lines] == ["ERR", "INFO"]
+    assert child.metrics.counters["serfmp.state.errors"] == 3
+
+
+def test_a_stalled_read_is_reported_and_awaited(tmp_path):
+    child, results, delays = Process(tmp_path), [], []
+    file = StateFile(child, "values", 1)
+    write_state(file.path, 1, b"kept")
+    released = child.block_disk()
+    list_state_files(child, "val", lambda *result: results.append(result), delays.append)
+    file.load(lambda *result: results.append(result), delays.append)
+    for count in 2, 4:
+        child.skipped += DISK_TIMEOUT
+        child.until(lambda count=count: len(delays) == count)
+    assert (results, delays[-1]) == ([], f"cannot read {file.path}: the disk has not responded for 10 s")
+    released.set()
+    child.until(lambda: len(results) == 2)
+    assert results == [(["values"], ""), (b"kept", "")]
+
+
+def test_a_permanent_error_is_not_retried(tmp_path):
+    child, results, delays = Process(tmp_path), [], []
+    file = StateFile(child, "values", 1)
+    write_state(file.path, 2, b"newer")
+    file.load(lambda *result: results.append(result), delays.append)
+    child.until(lambda: results)
+    assert (results[0][0], "has format 2" in results[0][1], delays) == (None, True, [])

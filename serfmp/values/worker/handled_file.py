@@ -53,7 +53,7 @@ class HandledFile:
 
     def _on_file(self, content: bytes | None, error: str) -> None:
         self._handled.digests = unpack(content) if content else {}
-        # A file that cannot be read may be that of a later release. It must not be overwritten.
+        # The error is permanent, so handlers run without the file. It may be a later release's, and must be kept.
         self._is_unreadable = bool(error)
         self.is_loaded = True
         self._on_loaded()

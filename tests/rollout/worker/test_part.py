@@ -1,6 +1,7 @@
 """A node in a rollout: drain, health gate, reboot, and faults of its processes and its disk."""
 
 import json
+import math
 import re
 import signal
 
@@ -8,9 +9,14 @@ import pytest
 
 from serfmp.client import Client
 from serfmp.client.rollouts import RolloutOptions, Rollouts
+from serfmp.model.events import QueryReceived
 from serfmp.model.owned_tags import ROLLOUT_QUERY
-from serfmp.rollout.messages import Reply, decode
+from serfmp.process.state_files import write_state
+from serfmp.rollout.messages import ListRuns, Reply, decode, encode
+from serfmp.rollout.node.run_store import StoredRun
+from tests.events.stage import stage_config
 from tests.harness.disks import small_disk
+from tests.harness.read_faults import fail_opens
 from tests.harness.rollouts import Fleet, finish, kill_workers, states
 from tests.harness.waiting import eventually
 
@@ -152,3 +158,23 @@ def test_without_orchestration_a_rollout_warns_and_other_commands_name_the_setti
     assert (done.returncode, fleet.begun("v1")) == (0, ["a"])
     assert "cannot be resumed" in done.stderr
     assert "start the agents with -orchestration" in fleet.run("a", "-list").stderr
+
+
+def test_records_are_loaded_without_a_request_once_the_disk_works_again(stage, tmp_path, monkeypatch):
+    def ask():
+        count, number = len(replies()), len(on.events) + 1
+        on.publish(QueryReceived(number, number, number, ROLLOUT_QUERY, encode(ListRuns()), "b", math.inf))
+        on.until(lambda: len(replies()) > count, "it has responded")
+        return replies()[-1]
+
+    def replies():
+        return [decode(fields[2], Reply) for kind, fields in on.requests if kind == "respond"]
+
+    write_state(f"{tmp_path}/rollout-0000000a", 1, encode(StoredRun("0000000a", is_lost=True)))
+    (fault := tmp_path / "fault").touch()
+    fail_opens(monkeypatch, "rollout-0000000a", fault.exists)
+    on = stage(stage_config("rollout:deploy=true", orchestration=True, state_dir=str(tmp_path), workers=1))
+    assert "input/output error" in ask().error
+    fault.unlink()
+    on.until(lambda: on.logged("rollout-0000000a is readable again"), "the records are loaded")
+    assert not ask().error
