@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import cached_property
 from typing import Final
 
@@ -47,6 +47,12 @@ OUTPUT_POLL: Final = 0.005
 
 CAUSE_WAIT: Final = 1.0
 """Maximum seconds to spend diagnosing why a script did not start. Its files may be on a hung mount."""
+
+CACHED_FOR: Final = 2.0
+"""Seconds after a run's start for which its program counts as cached, provided that the run has exited.
+
+Only then does the worker load the program itself, which saves the shell's 1 ms for the handlers that run most often.
+"""
 
 RENDERER_GRACE: Final = 2.0
 """Minimum seconds between SIGTERM and SIGKILL for a template renderer. It needs 1.5 s to kill its check or reload
@@ -85,6 +91,8 @@ class ScriptExecutor:
         self._children = children
         self._environments = {flag: AgentEnvironment(own_environment(), flag) for flag in (False, True)}
         """Maps True to the environment without secrets, and False to the full environment."""
+        self._cached_until: dict[str | Sequence[str], float] = {}
+        """When each command that ran recently stops counting as cached."""
 
     def start(self, invocation: Invocation, on_end: Callable[[Result], None]) -> Script:
         """Start a script."""
@@ -95,14 +103,19 @@ class ScriptExecutor:
         if not IS_SH and (refusal := find_refusal(invocation.spec, environment, stdin)):
             raise StartError(refusal)
         self._child.loop.call_before_wait(spawner.restore_oom_score)
+        loop, command = self._child.loop, invocation.spec.command
+        now = loop.clock()
+        is_cached = now < self._cached_until.get(command, 0.0)
         try:
-            script = Script(self._child.loop, invocation, spawner, environment, stdin, nice, log)
+            script = Script(loop, invocation, spawner, environment, stdin, nice, log, is_cached=is_cached)
         except OSError as error:
             raise start_error(error) from None
         except ValueError:
             raise StartError(f"fork/exec {SHELL}: the script contains a NUL byte") from None
 
         def on_result(result: Result) -> None:
+            if not (script.is_stopped or result.signal):  # a killed run may have been waiting for its program to load
+                self._cached_until[command] = now + CACHED_FOR
             if IS_SH and result.code in _START_FAILURES and not result.explanation and not script.is_stopped:
                 self._find_cause(invocation.spec, environment.get(b"PATH", b""), result, on_end)
             else:
@@ -111,8 +124,10 @@ class ScriptExecutor:
         self._children.watch(script.group, lambda code: script.on_exit(code, on_result))
         return script
 
-    def retain(self, specs: Collection[HandlerSpec]) -> None:
-        """Do nothing: script handlers have no resources to prepare or release between runs."""
+    def retain(self, specs: Collection[HandlerSpec]) -> None:  # noqa: ARG002  `Executor` has it
+        """Forget the commands that have not run recently. Scripts keep no other resources between runs."""
+        now = self._child.loop.clock()
+        self._cached_until = {command: until for command, until in self._cached_until.items() if now < until}
 
     def environment(
         self, spec: HandlerSpec, variables: dict[str, str], from_file: dict[bytes, bytes] | None
@@ -189,6 +204,8 @@ class Script:
         given: bytes,
         nice: int,
         log: Callable[[str], None],
+        *,
+        is_cached: bool = False,
     ) -> None:
         self._loop = loop
         self._log = log
@@ -222,6 +239,7 @@ class Script:
                 limits=policy.limits,
                 directory=policy.directory,
                 raises_oom_score=not spec.template,  # its reload may start a daemon
+                is_cached=is_cached,
             )
         except (OSError, ValueError):
             for pipe in self._pipes():

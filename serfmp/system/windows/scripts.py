@@ -224,6 +224,7 @@ class Spawner:
         limits: ResourceLimits | None = None,  # noqa: ARG002  the configuration has refused them
         directory: str = "",
         raises_oom_score: bool = True,  # noqa: ARG002  there is none
+        is_cached: bool = True,  # noqa: ARG002  there is only one way to start a program
     ) -> Group:
         """Start a command with these descriptors as 0, 1 and 2. Raise `OSError`, or `ValueError` for a NUL byte.
 
