@@ -33,20 +33,26 @@ class BackgroundThread:
         self._thread: threading.Thread | None = None
         loop.add(self._waker, self._run_callbacks)
 
+    def start(self) -> str:
+        """Start the thread unless it is running. Return the error if the host has no thread left, and otherwise ""."""
+        if self._thread is None:
+            thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+            try:
+                thread.start()
+            except RuntimeError as error:
+                return str(error)
+            self._thread = thread
+        return ""
+
     def submit(self, function: Callable[[], T], done: Callable[[T | None, str], None]) -> None:
         """Call `function()` on the thread, then `done(result, error)` on the event loop.
 
         `error` is the reason if `function` raises an exception. `done` is called immediately if too many calls are
         waiting, or if the host has no thread left.
         """
-        if self._thread is None:
-            thread = threading.Thread(target=self._run, name=self._name, daemon=True)
-            try:
-                thread.start()
-            except RuntimeError as error:
-                done(None, str(error))
-                return
-            self._thread = thread
+        if error := self.start():
+            done(None, error)
+            return
         try:
             self._calls.put_nowait(lambda: self._run_call(function, done))
         except queue.Full:
