@@ -395,7 +395,10 @@ class _Installation:
         try:
             file.write(item.new, item.template)
         except UserError:
-            file.remember(memory)
+            if file.read()[0] == item.old:
+                file.remember(memory)
+            else:  # the file is already in place if only the directory sync failed
+                self._written.append((item, memory))
             raise
         self._written.append((item, memory))
         self._results = {path: failure for path, failure in self._results.items() if path == file.path}
