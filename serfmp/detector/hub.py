@@ -315,7 +315,7 @@ class Hub:
         for count, body in frame_codec.batch([frame_codec.encode(frame) for frame in unsent]):
             if not self._try_to_send(consumer, body):
                 consumer.live, consumer.snapshot = False, None
-                # `_resume` keeps only the answers. Rows return with the snapshot, and events from the outbox.
+                # `_resume` keeps answers and query updates. Rows return with the snapshot, and events from the outbox.
                 consumer.after_events[:0] = unsent[sent:]
                 if not self._retry_planned:
                     self._retry_planned = True
@@ -342,7 +342,8 @@ class Hub:
         consumer.last_examined = consumer.last_acknowledged
         consumer.in_flight.clear()
         consumer.before_events.clear()
-        consumer.after_events = [frame for frame in consumer.after_events if isinstance(frame, frames.AnswerFrame)]
+        replies = frames.AnswerFrame, frames.QueryUpdate
+        consumer.after_events = [frame for frame in consumer.after_events if isinstance(frame, replies)]
         consumer.check_outbox = True
         consumer.snapshot = self._take_snapshot(consumer.wants)
         if self._state is not None and consumer.wants.members:

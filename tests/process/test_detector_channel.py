@@ -7,6 +7,7 @@ import tempfile
 import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
+from unittest import mock
 
 import pytest
 import zmq
@@ -303,6 +304,19 @@ def test_a_request_without_response_is_sent_to_the_next_detector_with_its_number
     pair.hub.answer("rpc", 1, frames.AnswerFrame(requests[1][0][2], None, "done"))
     pair.until(lambda: answers)
     assert answers == ["done"]
+
+
+def test_query_updates_survive_a_failed_send(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    pair.until(lambda: pair.link.live)
+    updates = [frames.QueryUpdate(1, "response", "n1", b"yes"), frames.QueryUpdate(1, "done", "", b"")]
+    for update in updates:
+        pair.hub.answer("rpc", 1, update)
+    with monkeypatch.context() as patch:
+        patch.setattr(zmq.Socket, "send", mock.Mock(side_effect=zmq.Again))
+        pair.hub.flush()
+    assert not pair.hub._consumers["rpc"].live
+    pair.until(lambda: updates[-1] in pair.frames)
+    assert [frame for frame in pair.frames if isinstance(frame, frames.QueryUpdate)] == updates
 
 
 def test_responses_for_an_earlier_generation_of_the_consumer_are_dropped(pair: Pair) -> None:
