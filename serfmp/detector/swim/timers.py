@@ -11,6 +11,10 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable
+from typing import Final
+
+SWEEP_SIZE: Final = 256
+"""Smallest number of timers at which cancelled ones are removed. Their deadlines may be weeks away, as with a TTL."""
 
 
 class CoreTimer:
@@ -40,6 +44,7 @@ class Timers:
         self._plain: _Heap = []
         self._blaming: _Heap = []
         self._number = 0
+        self._sweep_size = SWEEP_SIZE
 
     def at(self, deadline: float, callback: Callable[[], None], blames: bool = False) -> CoreTimer:
         """Schedule `callback` to run at `deadline`.
@@ -49,6 +54,10 @@ class Timers:
         """
         timer = CoreTimer(deadline, callback)
         self._number += 1
+        if len(self._plain) >= self._sweep_size:
+            self._plain = [entry for entry in self._plain if entry[2].callback is not None]
+            heapq.heapify(self._plain)
+            self._sweep_size = max(SWEEP_SIZE, 2 * len(self._plain))
         heapq.heappush(self._blaming if blames else self._plain, (deadline, self._number, timer))
         return timer
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 from serfmp.detector.swim.context import Context
-from serfmp.detector.swim.timers import Timers
+from serfmp.detector.swim.timers import SWEEP_SIZE, Timers
 from serfmp.model.core_config import CoreConfig
 
 
@@ -71,3 +72,14 @@ def test_may_blame_shows_whether_a_timer_that_blames_is_set() -> None:
     assert not timers.blame_due(8)
     blaming.cancel()
     assert not timers.may_blame
+
+
+def test_cancelled_timers_do_not_pile_up_behind_an_earlier_one() -> None:
+    timers, fired = Timers(), list[int]()
+    for number in range(10_000):
+        timer = timers.at(1e6 - number if number else 1, partial(fired.append, number))
+        if number % 1000:
+            timer.cancel()
+    assert len(timers._plain) <= SWEEP_SIZE
+    timers.fire(1e6, 1e6)
+    assert fired == [0, *range(9000, 0, -1000)]
