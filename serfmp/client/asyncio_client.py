@@ -12,7 +12,8 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future
 from typing import Any, ClassVar, Final, Self, TypeVar
 
 from serfmp.client import calls
@@ -23,12 +24,14 @@ from serfmp.client.asyncio_services import (
     start_link,
     wait_until,
 )
+from serfmp.client.asyncio_threads import run_in_thread, start_thread
 from serfmp.client.base_client import CONNECT_PAUSE_S, CONNECT_WAIT_S, BaseClient
 from serfmp.client.blocking_client import Client
 from serfmp.client.calls import CALL_LIMIT_S, CommandCall
 from serfmp.client.dial import DEFAULT_ADDRESS, DIAL_TIMEOUT_S
 from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError, ProtocolError
 from serfmp.client.held_registration import RegistrationLink
+from serfmp.client.link import Link
 from serfmp.client.protocol import READ_SIZE, Conversation, Subscription
 from serfmp.client.query_outcomes import Outcomes, QueryOutcome
 from serfmp.client.serf_results import QueryAnswer
@@ -95,8 +98,8 @@ class _AsyncValueWatch(BaseValueWatch, AsyncRecords[ValueEntry]):  # type: ignor
 
     async def close(self) -> None:
         self._ended = True
-        self._link.stop()  # first, because the task may be cancelled before `to_thread` starts `close`
-        await asyncio.to_thread(self._link.close)
+        self._link.stop()
+        await run_in_thread(self._link.close)
 
 
 class AsyncClient(BaseClient, Conversation):
@@ -164,13 +167,13 @@ class AsyncClient(BaseClient, Conversation):
         links = self._links.copy()
         for link in links:
             link.stop()
+        closing = [run_in_thread(_close_links, links)] if links else []  # now, in case this task is cancelled below
         if tasks := [task for task in (self._reader, self._connecting) if task is not None and task.cancel()]:
             await asyncio.wait(tasks)
         if self._writer is not None:
             with contextlib.suppress(OSError):
                 await self._writer.wait_closed()
-        for link in links:
-            await asyncio.to_thread(link.close)
+        await asyncio.gather(*closing)
 
     def register(self, name: str, **keys: Any) -> AsyncRegistration:
         """Register a service instance, like `Client.register`. Await the result, or use `async with`."""
@@ -271,13 +274,20 @@ class AsyncClient(BaseClient, Conversation):
                     await self._send(data)
                     await self.wait(request)
         except asyncio.CancelledError:
-            request.subscription = None  # late items are ignored
-            self.subscriptions.pop(request.sequence, None)
+            self._abandon(request)
             raise
         if not request.is_ready:
-            request.subscription = None
+            self._abandon(request)
         result: A = request.finish()
         return result
+
+    def _abandon(self, request: CommandCall[object, object]) -> None:
+        """End the subscription of a cancelled or expired request, without waiting. A query expires on its own."""
+        request.subscription = None  # late items are ignored
+        self.subscriptions.pop(request.sequence, None)
+        if request.command in {"stream", "monitor"} and self.lost is request.lost is None and self._writer is not None:
+            self._prepare(stop := calls.stop(request.sequence))
+            self._writer.write(self._begin(stop))
 
     async def wait(self, expected: CommandCall[object, object] | Subscription[object]) -> None:
         """Wait until a request is answered, or a subscription has a record or is done. Internal."""
@@ -327,7 +337,7 @@ class AsyncClient(BaseClient, Conversation):
         if not self._uses_tls:
             return await asyncio.open_connection(sock=await self._dial())
         self._explain_end = explain_end
-        context, name = await asyncio.to_thread(prepare, self._address, self._tls or Tls())
+        context, name = await run_in_thread(prepare, self._address, self._tls or Tls())
         connection = await self._dial()
         try:
             return await asyncio.open_connection(
@@ -343,14 +353,19 @@ class AsyncClient(BaseClient, Conversation):
 
     async def _dial(self) -> socket.socket:
         """Connect in a thread. The connection is closed if the task is cancelled meanwhile."""
-        dialing = asyncio.get_running_loop().run_in_executor(None, dial_socket, self._address)
+        dialing = start_thread(dial_socket, self._address)
         try:
-            return await asyncio.shield(dialing)
+            return await asyncio.wrap_future(dialing)
         except asyncio.CancelledError:
             dialing.add_done_callback(_close_result)
             raise
 
 
-def _close_result(dialed: asyncio.Future[socket.socket]) -> None:
+def _close_links(links: Iterable[Link]) -> None:
+    for link in links:
+        link.close()
+
+
+def _close_result(dialed: Future[socket.socket]) -> None:
     if dialed.exception() is None:
         dialed.result().close()

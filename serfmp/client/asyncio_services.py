@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, Self
 
+from serfmp.client.asyncio_threads import run_in_thread
 from serfmp.client.base_watch import StateWatch
 from serfmp.client.held_registration import BaseRegistration
 from serfmp.client.link import Link, LinkT
@@ -35,7 +36,7 @@ async def wait_until(waiters: Waiters, condition: Callable[[], bool], limit_s: f
 async def start_link(link: Link) -> None:
     """Start a link like `Link.start`, without blocking the event loop."""
     try:
-        await asyncio.to_thread(link.start)
+        await run_in_thread(link.start)
     except asyncio.CancelledError:
         link.stop()  # `link.start` is still running in its thread
         raise
@@ -62,8 +63,8 @@ class _Started:
 
     async def close(self) -> None:
         """Deregister the instance or stop the watch, as leaving the `async with` block does."""
-        self._link.stop()  # first, because the task may be cancelled before `to_thread` starts `close`
-        await asyncio.to_thread(self._link.close)
+        self._link.stop()
+        await run_in_thread(self._link.close)
 
 
 class AsyncRegistration(BaseRegistration, _Started):
@@ -71,7 +72,7 @@ class AsyncRegistration(BaseRegistration, _Started):
 
     async def heartbeat(self, state: str = "passing", output: str = "", *, check: str = "") -> bool:
         """Update a TTL check. Return False if the agent is unreachable. See `Registration.heartbeat`."""
-        return await asyncio.to_thread(self._link.heartbeat, state, output, check)
+        return await run_in_thread(self._link.heartbeat, state, output, check)
 
 
 class _AsyncStateWatch(StateWatch[LinkT], _Started):

@@ -1,0 +1,122 @@
+"""`AsyncClient` in an application that fills the default thread pool, and cancels calls at any moment."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import psutil
+import pytest
+
+from serfmp.client import AsyncClient
+from serfmp.client.asyncio_threads import run_in_thread
+from serfmp.io.rpc.commands import STREAM_LIMIT
+from tests.harness import Launcher, eventually
+from tests.harness.addresses import LoopbackAllocator
+from tests.harness.registering import DEADLINE_S, connect, start_registry
+
+TTL = {"ttl": "1h"}
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory):
+    with LoopbackAllocator() as loopback, Launcher(tmp_path_factory.mktemp("agents"), loopback) as launch:
+        yield start_registry(launch, "a", "-orchestration", "-standalone")
+
+
+def run(agent, talk):
+    """Run `talk(client)` while the application's job occupies the only thread of the default pool."""
+
+    async def main():
+        loop, released = asyncio.get_running_loop(), threading.Event()
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        loop.run_in_executor(None, released.wait)
+        try:
+            async with asyncio.timeout(DEADLINE_S), AsyncClient(str(agent.options.rpc)) as client:
+                await talk(client)
+        finally:
+            released.set()
+
+    asyncio.run(main())
+
+
+async def cancel_after(steps, awaitable):
+    """Cancel a call after this many iterations of the event loop. Return its result if it was faster, or None."""
+    task = asyncio.ensure_future(awaitable)
+    for _ in range(steps):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task])
+    return None if task.cancelled() else task.result()
+
+
+def wait_until_nothing_is_left(agent):
+    def list_connections():
+        port = int(str(agent.options.rpc).rpartition(":")[2])
+        return [one for one in psutil.Process().net_connections("tcp") if one.raddr and one.raddr.port == port]
+
+    eventually(lambda: not list_connections(), DEADLINE_S, "all connections are closed")
+    with connect(agent) as observer:
+        eventually(lambda: not observer.registrations(), DEADLINE_S, "all instances are deregistered")
+
+
+@pytest.mark.integration
+@pytest.mark.smoke
+def test_no_call_waits_for_the_default_pool(agent):
+    async def talk(client):
+        async with client.register("web", check=TTL) as own, client.watch_service("web"), client.mirror_values():
+            assert await own.heartbeat()
+            await (await client.watch_values()).close()
+
+    run(agent, talk)
+
+
+@pytest.mark.integration
+def test_a_cancelled_subscription_is_ended_in_the_agent(agent):
+    async def talk(client):
+        for steps in [1, 2, 3, 5, 8, 13] + [1] * STREAM_LIMIT:
+            for subscribe in client.monitor, client.stream:
+                if records := await cancel_after(steps, subscribe()):
+                    await cancel_after(1, records.close())
+        # The agent allows one monitor and `STREAM_LIMIT` streams on a connection.
+        await client.monitor()
+        assert len([await client.stream() for _ in range(STREAM_LIMIT)]) == STREAM_LIMIT
+
+    run(agent, talk)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("steps", [1, 2, 4])
+def test_cancelled_starts_and_closes_leave_no_connection_or_instance(agent, steps):
+    referenced = []  # the garbage collector would close what the client has left open
+
+    async def talk(client):
+        referenced.append(other := AsyncClient(str(agent.options.rpc)))
+        if await cancel_after(steps, other.connect()):
+            await other.close()
+        referenced.extend([client, client.register("early"), client.watch_service("web"), client.mirror_values()])
+        for starting in (*referenced[2:], client.watch_values()):
+            await cancel_after(steps, starting)
+        both = await asyncio.gather(*(client.register(name, check=TTL) for name in ("one", "two")))
+        referenced.extend(both)
+        for own in both:
+            assert await own.heartbeat()
+            await cancel_after(steps, own.heartbeat())
+        await cancel_after(steps, both[0].close())
+        await cancel_after(steps, client.close())
+
+    run(agent, talk)
+    wait_until_nothing_is_left(agent)
+
+
+def test_at_the_thread_limit_a_call_uses_an_idle_thread_of_the_default_pool(monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't start new thread")
+
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        pooled = await asyncio.to_thread(threading.get_ident)
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", refuse)
+            assert await run_in_thread(threading.get_ident) == pooled
+
+    asyncio.run(main())
