@@ -119,7 +119,9 @@ def needs_remedy(report: RolloutReport, kept: KeptRelease | None) -> bool:
         return False
     if task.catches_up or not task.installs_release:
         return False
-    if _find_hung_deploys(report):  # even if later rollouts have gone on without that host
+    # A rollback inherits the -skip of a later desired release, so its -kill would not reach those hosts.
+    skipped = set(kept.skipped).difference(kept.given_up) if kept and not kept.precedes(task) else ()
+    if set(_find_hung_deploys(report)).difference(skipped):  # even if later rollouts have gone on without that host
         return True
     if report.status is RolloutStatus.RUNNING and report.outcome is RolloutOutcome.UNFINISHED and not report.is_ended:
         return False  # it is going well

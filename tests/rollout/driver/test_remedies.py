@@ -3,9 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from serfmp.rollout.driver.remedies import undo
+from serfmp.rollout.driver.remedies import needs_remedy, undo
 from serfmp.rollout.kept import KeptRelease
-from serfmp.rollout.messages import LastRun, RunState
+from serfmp.rollout.messages import LastRun, NodeStatus, RunState
+from serfmp.rollout.progress import RolloutOutcome, RolloutReport
 from tests.rollout.world import make_world, plan_for
 
 V1 = KeptRelease(name="deploy", payload=b"v1", id="0000000a", serial=7)
@@ -30,3 +31,14 @@ def ran(payload, previous=b"", *, is_rejected=False):
 def test_a_rollback_goes_to_what_most_hosts_ran_and_never_to_a_rejected_release(kept, runs, suggested):
     plan = plan_for(make_world("abc"), 1, payload=b"bad")
     assert [one.payload for one in undo(plan, kept, dict(zip("abc", runs, strict=False)))] == suggested
+
+
+@pytest.mark.parametrize(
+    ("skipped", "given_up", "is_advised"),
+    [((), (), True), (("b",), (), True), (("a",), (), False), (("a",), ("a",), True)],
+)
+def test_a_rollback_is_advised_for_a_hung_deploy_only_if_it_would_reach_that_host(skipped, given_up, is_advised):
+    plan = plan_for(make_world("ab"), 1, payload=b"v0", keep=True, timeout=3)
+    nodes = {"a": NodeStatus(state=RunState.RUNNING, seconds=60), "b": NodeStatus(state=RunState.WAITING)}
+    report = RolloutReport(plan, RolloutOutcome.UNFINISHED, nodes, (), is_ended=True)
+    assert needs_remedy(report, replace(V1, skipped=skipped, given_up=given_up)) == is_advised
