@@ -116,6 +116,10 @@ class Command(click.Command):
         """Return whether the command has side effects besides printing, given these arguments."""
         return self.acts
 
+    def accepts_version_flag(self, _args: Sequence[str]) -> bool:
+        """Return whether `-v` among these arguments prints the version instead of running the command, as in Serf."""
+        return self.of_serf
+
     def variant_for(self, _args: Sequence[str]) -> Command:
         """Return this command. Override this to choose the error stream or exit code based on the arguments."""
         return self

@@ -25,6 +25,8 @@ Completer: TypeAlias = Callable[[click.Context, click.Parameter, str], list[str]
 FORMATS: Final = ("text", "json", "jsonl", "csv", "table")
 """Values of `-format`."""
 
+VERSION_FLAGS: Final = frozenset({"-v", "--version"})
+
 ANY_PATH: Final = "\0"
 """Sentinel that a completer returns to let the shell complete paths. No argument can contain it."""
 

@@ -1,7 +1,8 @@
 """The entry point of the command line: finds the command, runs it and prints its errors, as Serf does.
 
-- `-v` or `--version` before `--` prints the version. Commands that Serf lacks accept only a lone `--version`. Otherwise
-  a user who meant "verbose" would get exit code 0 from a command that never ran.
+- `-v` or `--version` before `--` prints the version. Commands that Serf lacks accept only a lone `--version`, and
+  `query -summary` and `-expect` accept neither. Otherwise a user who meant "verbose" would get exit code 0 from a
+  command that never ran.
 - `-h`, `-help` or `--help` anywhere before `--` prints help to stdout, with exit code 0. Without a command, the list of
   commands is printed to stderr. A missing or unknown command exits with 127.
 - A usage error prints what is wrong, then a suggested fix on stderr. Serf prints the full help instead of a fix.
@@ -21,7 +22,7 @@ from typing import Final
 
 from serfmp.cli.catalog import COMMANDS, COMPLETION_VARIABLE, command_list, load_command
 from serfmp.cli.command import Command
-from serfmp.cli.flags import FlagError, UsageError, before_dashes, is_flag
+from serfmp.cli.flags import VERSION_FLAGS, FlagError, UsageError, before_dashes, is_flag
 from serfmp.cli.hints import NOT_OFFERED, find_meant, hint_after, hint_at, translate_command, unknown_command
 from serfmp.cli.mistakes import confirm, warn
 from serfmp.cli.output import OutputError, complain, flush, open_streams, say
@@ -38,7 +39,6 @@ COLLECTION_THRESHOLD: Final = 200_000
 It is high enough that listing 10,000 members never pauses for a collection.
 """
 
-_VERSION_FLAGS: Final = frozenset({"-v", "--version"})
 _HELP_FLAGS: Final = frozenset({"-h", "-help", "--help"})
 _FLAGS_BEFORE: Final = (
     "Invalid flags before the subcommand. If these flags are for\nthe subcommand, please put them after the subcommand."
@@ -80,8 +80,8 @@ def _dispatch(words: list[str]) -> int:
     name, flags, rest = _find_command(words)
     command = load_command(name) if name in COMMANDS else None
     # Elsewhere it may mean "verbose" or a release, and the command must not succeed without acting.
-    can_mean_version = command is None or command.of_serf or words == [name, "--version"]
-    if can_mean_version and not _VERSION_FLAGS.isdisjoint(before):
+    can_mean_version = command is None or command.accepts_version_flag(rest) or words == [name, "--version"]
+    if can_mean_version and not VERSION_FLAGS.isdisjoint(before):
         name, flags, command = "version", [], load_command("version")
     if wants_help and not name:
         say(command_list())

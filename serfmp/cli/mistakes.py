@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import select
 import sys
+from collections.abc import Sequence
 from typing import Final
 
-from serfmp.cli.flags import FlagError
+from serfmp.cli.flags import FlagError, parse_tags
 from serfmp.cli.output import complain
 from serfmp.system.terminal import can_ask, is_terminal, may_be_unattended
 from serfmp.text.escaping import visible
@@ -21,6 +22,19 @@ ANSWER_TIME: Final = 30.0
 def warn(text: str) -> None:
     """Print a warning on stderr."""
     complain(visible(f"Warning: {text}"))
+
+
+def parse_tag_filters(texts: Sequence[str]) -> dict[str, str]:
+    """Parse `-tag` filters. As in Serf, the last one for a key wins, so warn about each that it replaces."""
+    filters = parse_tags(texts)
+    for text in texts:
+        key, _equals, expression = text.partition("=")
+        if expression != filters[key]:
+            warn(
+                f"-tag {text} is ignored, because only the last -tag for a key counts; to match either value, use "
+                f"-tag '{key}={expression}|{filters[key]}'"
+            )
+    return filters
 
 
 def confirm(text: str, *, is_irreversible: bool = False) -> None:

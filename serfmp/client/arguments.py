@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Final
 
@@ -102,3 +103,13 @@ def _describe(value: object) -> str:
             if not (isinstance(key, str) and isinstance(item, str)):
                 return f"{key!r}: {type(item).__name__}"
     return type(value).__name__
+
+
+def warn_caller(text: str) -> None:
+    """Issue a `UserWarning` at the program's line that called the client."""
+    import warnings  # commands do not need it
+
+    frame, level = sys._getframe(), 1  # noqa: SLF001  `skip_file_prefixes` needs Python 3.12
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("serfmp.client."):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(text, stacklevel=level)

@@ -92,7 +92,7 @@ class Outcomes:
         *,
         stats: Mapping[str, str] | None = None,
     ) -> None:
-        nodes = calls.as_list(nodes)
+        nodes = tuple(calls.checked_nodes(nodes))
         self.request = calls.query(name, payload, nodes=nodes, tags=tags, timeout_s=timeout_s or TIMEOUT_S)
         self.request.command = "query-outcomes"
         self._statuses = {one.name: one.status for one in members}

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+import serfmp
 from serfmp.cli.commands.query.targets import find_targets
+from serfmp.cli.main import main
 from serfmp.client import Member
 from tests.harness.commands import run_command
 
@@ -85,3 +87,33 @@ def test_a_payload_file_is_sent_unchanged_or_refused_with_a_limit(launch, tmp_pa
         for command, limit in (("event", "512 bytes"), ("query", "1024 bytes")):
             done = run_command(agent, command, f"-payload-file={path}", "hex")
             assert (done.returncode, limit in done.stdout) == (1, True), done
+
+
+@pytest.mark.integration
+def test_a_repeated_tag_filter_replaces_the_first_with_a_warning(launch) -> None:
+    agent = launch.serfmp("one", handlers=["query:q=echo done"], tags={"role": "web"})
+    filters = "-tag=role=db", "-tag=role=web"
+    for words in ("query", "-summary", *filters, "q"), ("members", *filters), ("handlers", "-cluster", *filters):
+        done = run_command(agent, *words)
+        assert (done.returncode, done.stderr.count("-tag role=db is ignored")) == (0, 1), done
+
+
+@pytest.mark.parametrize(
+    ("line", "code"),
+    [
+        ("-summary -v q", 2),
+        ("-v -summary q", 2),
+        ("-summary q -v", 2),
+        ("-summary --version q", 2),
+        ("-expect=1 -v q", 1),
+    ],
+)
+def test_a_query_that_verifies_its_outcome_rejects_the_version_flag(line, code, capsys) -> None:
+    assert main(["query", *line.split()]) == code
+    out, errors = capsys.readouterr()
+    assert (out, "flag" in errors) == ("", True)
+
+
+def test_a_plain_query_prints_the_version_as_in_serf(capsys) -> None:
+    assert main(["query", "-v", "q"]) == 0
+    assert serfmp.__version__ in capsys.readouterr().out

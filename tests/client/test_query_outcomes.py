@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from serfmp.client import ArgumentError, QueryAnswer
+from serfmp.client import ArgumentError, QueryAnswer, calls
 from serfmp.client.query_outcomes import Outcomes
 
 
@@ -79,3 +79,12 @@ def test_the_wait_follows_the_member_list():
 def test_mistaken_filters_are_rejected(filters, error):
     with pytest.raises(ArgumentError, match=error):
         Outcomes(FLEET, "job", **filters)
+
+
+@pytest.mark.parametrize("make", [calls.query, lambda *args, **keys: Outcomes(FLEET, *args, **keys).request])
+def test_an_empty_list_of_nodes_selects_all_with_one_warning_at_the_callers_line(make, recwarn):
+    make("job"), make("job", nodes=()), make("job", nodes=["web2"])
+    assert not recwarn
+    with pytest.warns(UserWarning, match="sends the query to all nodes") as caught:
+        assert make("job", nodes=[]).record == make("job").record
+    assert [one.filename for one in caught] == [__file__]

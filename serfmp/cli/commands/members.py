@@ -17,8 +17,8 @@ import click
 from serfmp.cli import Plain
 from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connect, connected, explained, rpc_options
-from serfmp.cli.flags import UsageError, format_flag, invalid_format, offer, parse_tags, switch
-from serfmp.cli.mistakes import report_no_match
+from serfmp.cli.flags import UsageError, format_flag, invalid_format, offer, switch
+from serfmp.cli.mistakes import parse_tag_filters, report_no_match
 from serfmp.cli.output import accept_interrupts, complain, describe_connection, flush, iso_time, say, show, table
 from serfmp.client import Client, ClientError
 from serfmp.client.calls import Call, CommandCall
@@ -70,7 +70,7 @@ def run(
     """List the members known to the agent. Filters are RE2 regular expressions that must match the whole value. A
     member is shown if all filters match.
     """
-    tags = parse_tags(tag)
+    tags = parse_tag_filters(tag)
     if role:
         say("Deprecation warning: 'Role' has been replaced with 'Tags'")
         tags["role"] = role

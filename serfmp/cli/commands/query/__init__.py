@@ -20,6 +20,7 @@ from serfmp.cli.commands.event import name_and_payload, payload_file_flag
 from serfmp.cli.commands.query.targets import Targets, find_targets
 from serfmp.cli.connection import RpcOptions, answers, connected, explained, limit_of, rpc_options
 from serfmp.cli.flags import (
+    VERSION_FLAGS,
     FlagError,
     UsageError,
     before_dashes,
@@ -28,11 +29,10 @@ from serfmp.cli.flags import (
     format_flag,
     integer,
     is_flag,
-    parse_tags,
     split_flag,
     switch,
 )
-from serfmp.cli.mistakes import report_no_match
+from serfmp.cli.mistakes import parse_tag_filters, report_no_match
 from serfmp.cli.names import member_names
 from serfmp.cli.output import complain, say, show, try_flush, with_text
 from serfmp.client import ClientError, calls
@@ -55,11 +55,22 @@ _OWN_LINES: Final = (
 """Prefixes of this command's own output lines. Response lines that start with one are indented, to prevent forgery."""
 
 
+def _is_misplaced_flag(word: str) -> bool:
+    return word in VERSION_FLAGS or (is_flag(word) and split_flag(word)[0] in {"node", "tag"})
+
+
 class _QueryCommand(Command):
+    def _read_flags(self, args: Sequence[str]) -> dict[str, str]:
+        return {name: value for name, _equals, value in map(split_flag, self.split(args).flags)}
+
+    def accepts_version_flag(self, args: Sequence[str]) -> bool:
+        """Return False with `-summary` or `-expect`, where exit code 0 means that the query succeeded."""
+        values = self._read_flags(args)
+        return not (boolean(values.get("summary", "false")) or values.get("expect"))
+
     def variant_for(self, args: Sequence[str]) -> Command:
         """With `-summary`, return a copy that prints errors to stderr and exits with `EXIT_NOT_SENT`."""
-        values = {name: value for name, _equals, value in map(split_flag, self.split(args).flags)}
-        if not boolean(values.get("summary", "false")):
+        if not boolean(self._read_flags(args).get("summary", "false")):
             return self
         variant = copy.copy(self)
         variant.error_code, variant.uses_stderr = EXIT_NOT_SENT, True
@@ -68,10 +79,11 @@ class _QueryCommand(Command):
     def find_mistakes(self, args: Sequence[str]) -> Iterator[str]:
         """Yield warnings about likely mistakes.
 
-        Raise `FlagError` for `query NAME -node=x` (or `-tag`), which would send the flag to every node as the payload.
+        Raise `FlagError` for `query NAME -node=x` (or `-tag` or `-v`), which would send the flag as the payload.
         """
         words = self.split(before_dashes(args)).words
-        if len(words) == self.max_words and is_flag(words[1]) and (name := split_flag(words[1])[0]) in {"node", "tag"}:
+        if len(words) == self.max_words and _is_misplaced_flag(words[1]):
+            name = split_flag(words[1])[0]
             raise FlagError(
                 f"'-{name}' is not read as a flag, because it follows '{words[0]}'. To send it as the payload, put -- "
                 "before it"
@@ -158,7 +170,7 @@ def run(
         raise UsageError(f"Relay factor must be between 0 and {RELAY_FACTOR_MAX}")
     if expect not in {"", "all"} and not expect.isdecimal():
         raise UsageError(f"Invalid -expect: '{expect}' must be a number or 'all'")
-    tags = parse_tags(tag)
+    tags = parse_tag_filters(tag)
     if summary:
         from serfmp.cli.commands.query.summary import summarize
         from serfmp.client.query_outcomes import Outcomes
