@@ -89,7 +89,8 @@ def test_a_cancelled_subscription_is_ended_in_the_agent(agent):
 def test_cancelled_starts_and_closes_leave_no_connection_or_instance(agent, steps):
     referenced = []  # the garbage collector would close what the client has left open
 
-    async def talk(client):
+    async def talk(_client):
+        client = await AsyncClient(str(agent.options.rpc)).connect()  # `async with` would close it a second time
         referenced.append(other := AsyncClient(str(agent.options.rpc)))
         if await cancel_after(steps, other.connect()):
             await other.close()
