@@ -285,7 +285,8 @@ class AsyncClient(BaseClient, Conversation):
         """End the subscription of a cancelled or expired request, without waiting. A query expires on its own."""
         request.subscription = None  # late items are ignored
         self.subscriptions.pop(request.sequence, None)
-        if request.command in {"stream", "monitor"} and self.lost is request.lost is None and self._writer is not None:
+        is_connected = self.lost is None and request.lost is None
+        if request.command in {"stream", "monitor"} and is_connected and self._writer is not None:
             self._prepare(stop := calls.stop(request.sequence))
             self._writer.write(self._begin(stop))
 
