@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 from serfmp.system import BACK_END, libc
+from serfmp.system.rereading import read_with_retries
 
 if sys.platform == "win32":
     import winreg
@@ -82,7 +83,8 @@ def boot_id() -> str:
             with winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, _BOOT_KEY) as key:
                 return str(winreg.QueryValueEx(key, "BootId")[0])
         if _HAS_PROCFS:
-            return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+            # After a failed read, the agent would assume a reboot, and drop registrations.
+            return read_with_retries(Path("/proc/sys/kernel/random/boot_id").read_bytes).decode("ascii").strip()
         text, size = libc.buffer(64), libc.buffer(8)
         if text and size:
             size.raw = len(text).to_bytes(8, sys.byteorder)

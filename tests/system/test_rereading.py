@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from serfmp.system import rereading, task_records
+from serfmp.system import host, rereading, task_records
 from serfmp.system.rereading import read_with_retries
 
 
@@ -28,3 +28,9 @@ def test_a_task_that_has_run_is_not_forgotten_after_one_failed_read(monkeypatch)
     outcomes = [FileNotFoundError(), OSError(errno.EIO, os.strerror(errno.EIO)), b'{"pid": 7}']
     monkeypatch.setattr(Path, "read_bytes", mock.Mock(side_effect=outcomes))
     assert task_records.load_record("run") == task_records.Record(pid=7)
+
+
+@pytest.mark.linux
+def test_one_failed_read_of_the_boot_id_does_not_look_like_a_reboot(monkeypatch):
+    monkeypatch.setattr(Path, "read_bytes", mock.Mock(side_effect=[OSError(errno.ENFILE, "failed"), b"id\n"]))
+    assert host.boot_id() == "id"
