@@ -28,7 +28,7 @@ import math
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final, NamedTuple
@@ -178,16 +178,16 @@ class RuntimeDirectory:
     @property
     def is_whole(self) -> bool:
         """Whether the `bus` and `public` subdirectories exist."""
-        return self.bus.is_dir() and self.public.is_dir()
+        return _may_exist(self.bus.is_dir) and _may_exist(self.public.is_dir)
 
     def has_sockets_of(self, detector: int) -> bool:
         """Return whether the detector's socket files exist. `detector` is its generation (start count)."""
         names = ("packets", "network", "consumers") if HAS_UNIX_SOCKETS else ()
-        return all((self.bus / f"{name}.{detector}").exists() for name in names)
+        return all(_may_exist((self.bus / f"{name}.{detector}").exists) for name in names)
 
     def has_public_sockets(self) -> bool:
         """Return whether the sockets of the monitor bus exist."""
-        return not HAS_UNIX_SOCKETS or all((self.public / name).exists() for name in PUBLIC)
+        return not HAS_UNIX_SOCKETS or all(_may_exist((self.public / name).exists) for name in PUBLIC)
 
     def adopt(self, listeners: Iterable[ListeningSocket]) -> None:
         """Make `restore` also recreate these unix sockets, if they are in the runtime directory's parent."""
@@ -258,6 +258,14 @@ class RuntimeDirectory:
 
 class _LockedError(AddressInUseError):
     """Another process holds the lock of the directory."""
+
+
+def _may_exist(exists: Callable[[], bool]) -> bool:
+    """Return `exists()`, or True if that fails. An I/O error does not mean that the file was removed."""
+    try:
+        return exists()
+    except OSError:
+        return True
 
 
 def socket_room(directory: Path) -> float:

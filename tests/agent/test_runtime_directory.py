@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import subprocess
@@ -9,6 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 
@@ -45,6 +47,15 @@ def test_the_directory_is_private_and_emptied(short: Path) -> None:
     again = RuntimeDirectory(config(short))
     assert list(again.bus.iterdir()) == list(again.public.iterdir()) == []
     again.release()
+
+
+def test_an_io_error_does_not_count_as_a_removal(short: Path) -> None:
+    runtime = RuntimeDirectory(config(short))
+    assert (runtime.has_sockets_of(1), runtime.has_public_sockets()) == (False, False)
+    with mock.patch.object(os, "stat", side_effect=OSError(errno.ESTALE, "stale file handle")):
+        answers = runtime.is_whole, runtime.has_sockets_of(1), runtime.has_public_sockets()
+    assert answers == (True, True, True)
+    runtime.release()
 
 
 def _hold(base: Path, node: str) -> subprocess.Popen[str]:
