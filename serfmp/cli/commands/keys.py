@@ -65,7 +65,7 @@ _ADVICE: Final = {
 )
 @switch(
     "-force",
-    help="With -remove: remove the key even if a node may still need it. With -rotate: do not wait, and proceed even "
+    help="With -use or -remove: proceed even if a node may be locked out. With -rotate: do not wait, and proceed even "
     "if members have failed, the agent's view may be stale, or it has no keyring file.",
 )
 @format_flag()
@@ -99,7 +99,7 @@ def run(
         calls: dict[str, Callable[[], KeyResult]] = {
             "list": client.list_keys,
             "install": lambda: client.install_key(install),
-            "use": lambda: client.use_key(use),
+            "use": lambda: client.use_key(use, force=force),
             "remove": lambda: client.remove_key(remove, force=force),
             "rotate": lambda: _rotate(client, locked_out, force=force),
         }

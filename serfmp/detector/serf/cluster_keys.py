@@ -4,9 +4,14 @@ Key changes are applied one at a time. A restarted detector keeps the changed ke
 that starts without a key never gets a keyring. If a keyring file is configured, a change is written to it first; if
 that fails, nothing changes.
 
-`KeyManager` sends each operation as a query, and waits until all live nodes respond or the query times out. Before a
-removal, all live nodes are asked for their keys. The removal is refused if a node does not respond, or still encrypts
-with this key while others do not. This check is skipped with `force`, or if any node answers the listing with an error.
+`KeyManager` sends each operation as a query, and waits until all live nodes respond or the query times out. Unless it
+is forced, a change that can lock a node out begins by asking all live nodes for their keys:
+
+* A removal is refused if a node still encrypts with the key, or does not say which key it uses.
+* A new primary key is refused if a node says that it lacks the key. Silence does not count: a node that is locked out
+  stays silent until the others go back to its key.
+
+A change that every node would reject is sent anyway, so that the nodes report it in Serf's words.
 
 Large clusters often lose packets, so unresponsive nodes get the same query again. A new query could arrive late and
 undo a later change. These nodes are also asked to list their keys, in case only their response was lost.
@@ -59,6 +64,11 @@ _NOT_STORED: Final = (
     "The primary key changed, but this agent has no keyring_file; add the new key to its "
     "configuration before restarting it"
 )
+_NOT_INSTALLED: Final = "Requested key is not in the keyring"
+_REFUSALS: Final = {
+    "use": "the primary key was not changed, because the key is not installed on {}",
+    "remove": "the key was not removed, because it may still be in use on {}; check there, or force the removal",
+}
 _TITLES: Final = {"install": "installation", "use": "primary key change", "remove": "removal", "list": "listing"}
 
 
@@ -134,7 +144,7 @@ class KeyRing:
                 return self.keys if key in self.keys else (*self.keys, key)
             case "use":
                 if key not in self.keys:
-                    raise UserError("Requested key is not in the keyring")
+                    raise UserError(_NOT_INSTALLED)
                 return (key, *(other for other in self.keys if other != key))
             case _:
                 if key == self.keys[0]:
@@ -197,7 +207,8 @@ class _Round(msgspec.Struct):
     messages: dict[str, str] = msgspec.field(default_factory=dict)
     errors: int = 0
     keys: Counter[str] = msgspec.field(default_factory=Counter)
-    primaries: dict[str, str] = msgspec.field(default_factory=dict)
+    listings: dict[str, KeyResponse] = msgspec.field(default_factory=dict)
+    """The responses that contain at least a node's primary key. One with a message is truncated."""
     unstored: list[str] = msgspec.field(default_factory=list)
     """The nodes that have said that they have no keyring file."""
 
@@ -222,18 +233,21 @@ class _Round(msgspec.Struct):
         }
 
     def find_users(self, key: str) -> dict[str, str]:
-        """Return `{node: reason}` for the nodes that may still need this encryption key.
+        """Return `{node: reason}` for the nodes that removing this key may lock out."""
+        unknown = {
+            node: self.messages.get(node) or ("did not list its keys" if node in self.answered else "did not answer")
+            for node in self.live - self.listings.keys()
+        }
+        # Older versions of Serf do not name the primary key, but list it first.
+        users = [node for node, listed in self.listings.items() if key == (listed.primary_key or listed.keys[0])]
+        all_would_reject = len(users) == len(self.listings)
+        return unknown if all_would_reject else unknown | dict.fromkeys(users, "is still using it")
 
-        The result is empty if any node responded with an error. If the key is the primary key of every node that
-        responded, only the silent nodes are returned.
-        """
-        if self.errors:
-            return {}  # no keyring there: the operation itself reports that in Serf's words
-        reasons = dict.fromkeys(self.live - self.answered, "did not answer")
-        users = [node for node, primary in self.primaries.items() if primary == key]
-        if len(users) < len(self.primaries):
-            reasons.update(dict.fromkeys(users, "is still using it"))
-        return reasons
+    def find_lacking(self, key: str) -> dict[str, str]:
+        """Return `{node: reason}` for the nodes that making this key primary would lock out."""
+        lacking = {node for node, listed in self.listings.items() if key not in listed.keys and not listed.message}
+        all_would_reject = lacking >= self.live | self.answered
+        return {} if all_would_reject else dict.fromkeys(lacking, _NOT_INSTALLED)
 
 
 class KeyManager:
@@ -264,26 +278,23 @@ class KeyManager:
 
     def _start_change(self) -> None:
         _, request = self._changing[0]
-        if request.operation == "remove" and not request.force:
-            listing = replace(request, operation="list", key="")
-            self._start_round(listing, self._remove_unused)
+        if request.operation in _REFUSALS and self._context.config.keys and not request.force:
+            self._start_round(replace(request, operation="list", key=""), self._change_if_safe)
         else:
             self._start_round(request, lambda round_: self._end_change(round_, round_.fault))
 
-    def _remove_unused(self, listed: _Round) -> None:
-        """Remove the requested key, unless the responses in `listed` show that a node may still use it."""
+    def _change_if_safe(self, listed: _Round) -> None:
+        """Use or remove the requested key, unless the responses in `listed` show that this may lock a node out."""
         _, request = self._changing[0]
-        reasons = listed.find_users(request.key)
+        key = _listed_form(request.key)
+        if request.operation == "use":
+            reasons = listed.find_lacking(key)
+            listed.errors += len(reasons)  # as if these nodes had rejected the change
+        else:
+            reasons = listed.find_users(key)
         if reasons:
             listed.messages |= reasons
-            names = ", ".join(sorted(reasons))
-            self._end_change(
-                listed,
-                (
-                    f"the key was not removed, because it may still be in use on {names}; check there, or force the "
-                    "removal"
-                ),
-            )
+            self._end_change(listed, _REFUSALS[request.operation].format(", ".join(sorted(reasons))))
         else:
             self._start_round(request, lambda round_: self._end_change(round_, round_.fault))
 
@@ -360,8 +371,8 @@ class KeyManager:
         round_.keys.update(set(response.keys))
         if response.is_unstored:
             round_.unstored.append(node)
-        if response.primary_key:
-            round_.primaries[node] = response.primary_key
+        if response.result and (response.primary_key or response.keys):
+            round_.listings[node] = response
 
     def _end_round(self, round_: _Round) -> None:
         silent = sorted(round_.live - round_.answered)
@@ -377,7 +388,7 @@ def _shows_change(request: KeysRequest, payload: bytes) -> bool:
         listed = _read_response(payload)
     except RemoteError:
         return False
-    key = _text(base64.b64decode(request.key))
+    key = _listed_form(request.key)
     match request.operation:
         case "install":
             return key in listed.keys
@@ -423,3 +434,8 @@ def _read_response(payload: bytes) -> KeyResponse:
 
 def _text(key: bytes) -> str:
     return base64.b64encode(key).decode("ascii")
+
+
+def _listed_form(key: str) -> str:
+    """Return a key as nodes list it. Base64 has other spellings: with line breaks, or with unused bits set."""
+    return _text(base64.b64decode(key))

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from serfmp.config.keyring import decode_key
 from serfmp.detector.effects import KeysChanged, Log, StoreKeys
 from serfmp.detector.serf.received_queries import NO_BROADCAST
 from serfmp.model.requests import KeysRequest
@@ -233,6 +234,83 @@ def test_a_key_is_not_removed_while_a_living_node_is_silent_unless_forced() -> N
     assert ring(rig) == (OLD,)
 
 
+def listing(*keys: bytes) -> KeyResponse:
+    return KeyResponse(True, "", tuple(map(text, keys)), text(keys[0]))
+
+
+def answer_all(rig: Rig, **responses: KeyResponse | bytes | None) -> None:
+    """Answer the latest query for each node, and wait until it ends. A node with None is silent."""
+    for node, response in responses.items():
+        if response is not None:
+            rig.answer_query(node, response if isinstance(response, bytes) else encode_serf(response))
+    rig.pass_time(30.0 if None in responses.values() else 0.0)
+
+
+@pytest.mark.parametrize("spelling", [f"{text(NEW)}\n", f"{text(NEW)[:20]}\r\n{text(NEW)[20:]}", f"{text(NEW)[:-2]}J="])
+def test_no_spelling_of_a_key_bypasses_the_check_before_its_removal(spelling) -> None:
+    assert decode_key(spelling) == NEW
+    rig = rig_of_three()
+    rig.core.request(("rpc", 1, 1), KeysRequest("remove", spelling, 0), rig.now)
+    answer_all(rig, a=listing(OLD, NEW), b=listing(NEW, OLD))
+    assert outcome(rig)[0]["messages"] == {"b": "is still using it"}
+    assert ring(rig) == (OLD, NEW)
+
+
+@pytest.mark.parametrize(
+    "partial",
+    [
+        KeyResponse(False, "broken"),
+        KeyResponse(False),
+        KeyResponse(True),
+        KeyResponse(True, "truncated key list response, showing first 0 of 2 keys"),
+        KeyResponse(True, "truncated key list response, showing first 0 of 2 keys", (), text(NEW)),
+        KeyResponse(True, "", (text(NEW), text(OLD))),
+        b"junk",
+    ],
+)
+def test_no_partial_listing_bypasses_the_check_before_a_removal(partial) -> None:
+    rig = rig_of_three()
+    begin(rig, "remove", NEW)
+    answer_all(rig, a=listing(OLD, NEW), b=partial)
+    value, error = outcome(rig)
+    assert "may still be in use on b;" in error
+    assert value["messages"]["b"]
+    assert ring(rig) == (OLD, NEW)
+
+
+@pytest.mark.parametrize("other", [listing(OLD, NEW), KeyResponse(False, "broken"), None])
+def test_a_key_that_a_node_lacks_does_not_become_primary_unless_forced(other) -> None:
+    rig = rig_of_three()
+    begin(rig, "use", NEW)
+    answer_all(rig, a=other, b=listing(OLD))
+    value, error = outcome(rig)
+    assert error == "the primary key was not changed, because the key is not installed on b"
+    assert value["messages"]["b"] == "Requested key is not in the keyring"
+    assert value["errors"]
+    assert ring(rig) == (OLD, NEW)
+    begin(rig, "use", NEW, force=True)
+    assert ring(rig) == (NEW, OLD)
+
+
+@pytest.mark.parametrize(
+    "unclear", [None, KeyResponse(False, "broken"), KeyResponse(True, "truncated", (text(OLD),), text(OLD))]
+)
+def test_a_node_that_does_not_say_that_it_lacks_a_key_does_not_block_its_use(unclear) -> None:
+    rig = rig_of_three()
+    begin(rig, "use", NEW)
+    answer_all(rig, a=listing(OLD, NEW), b=unclear)
+    assert ring(rig) == (NEW, OLD)
+
+
+@pytest.mark.parametrize(("operation", "key"), [("use", OTHER), ("remove", OLD)])
+def test_a_change_that_all_nodes_reject_fails_with_the_text_of_serf(operation, key) -> None:
+    rig = rig_of_three()
+    begin(rig, operation, key)
+    answer_all(rig, a=listing(OLD, NEW), b=listing(OLD))
+    answer_all(rig, a=KeyResponse(False, "no"), b=KeyResponse(False, "no"))
+    assert outcome(rig)[1] == "3/3 nodes reported failure"
+
+
 def test_an_unused_key_is_removed_from_all_nodes() -> None:
     rig = rig_of_three()
     begin(rig, "remove", NEW)
@@ -249,7 +327,7 @@ def test_an_unused_key_is_removed_from_all_nodes() -> None:
 def test_changes_wait_for_each_other() -> None:
     rig = rig_of_three()
     begin(rig, "install", OTHER)
-    rig.core.request(("rpc", 1, 2), KeysRequest("use", text(OTHER), 0, False), rig.now)
+    rig.core.request(("rpc", 1, 2), KeysRequest("use", text(OTHER), 0, True), rig.now)
     assert ring(rig) == (OLD, NEW, OTHER)
     for node in ("a", "b"):
         rig.answer_query(node, encode_serf(KeyResponse(result=True)))
