@@ -23,7 +23,7 @@ from serfmp.agent.config_reading import Reading, describe_internal_error, read_c
 from serfmp.agent.handler_warnings import describe_withheld
 from serfmp.config.features import local_services, python_calls, validate_tag_change
 from serfmp.config.settings import SETTINGS
-from serfmp.config.tokens import find_kept_tokens
+from serfmp.config.tokens import find_kept_tokens, require_client_certificates
 from serfmp.errors import UserError
 from serfmp.model.events import EventKind
 from serfmp.model.questions import Body, Reloaded
@@ -211,11 +211,13 @@ class Reload:
     def _compare(self, read: AgentConfig) -> tuple[Change, list[str]]:
         """Compare `read` with the running configuration and return (changes, descriptions).
 
-        Invalid tags raise `UserError`.
+        Raise `UserError` for invalid tags, or if the reload would admit anonymous clients.
         """
         running = self._running()
         kept_key, kept_fields = find_kept_tokens(running, read)
         read = read.changed(kept_fields)
+        fields = {name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()}
+        require_client_certificates(running, running.changed(fields))
         # The tags of a tags file change only over RPC.
         old = self._given_tags
         given = old if running.tags_file or read.tags_file else read.tags
@@ -236,7 +238,6 @@ class Reload:
             changes.append(f"{kept_key} removed, so clients would need no token (needs a restart, not applied)")
         self._given_tags = given
         self._source.apply_reload()
-        fields = {name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()}
         # When workers get their handlers, they render all files again, and repeat cancelled runs for values.
         has_values = any(pattern.kind is EventKind.VALUE for spec in read.handlers for pattern in spec.patterns)
         has_handlers = read.handlers != running.handlers or has_values or any(spec.template for spec in read.handlers)

@@ -92,10 +92,12 @@ def _ignore(_warning: str) -> None:
     """Discard a warning. This is the default `warn` callback."""
 
 
-def find_files(path: str, warn: Callable[[str], None] = _ignore) -> list[str]:
+def find_files(
+    path: str, warn: Callable[[str], None] = _ignore, on_broken_link: Callable[[str], None] = _ignore
+) -> list[str]:
     """List a directory's `.json` and `.toml` files, sorted by name. For a file, return `[path]`.
 
-    Raise `UserError` if listing fails.
+    `on_broken_link` gets each link whose target may still appear. Raise `UserError` if listing fails.
     """
     place = Path(path)
     files = []
@@ -112,6 +114,9 @@ def find_files(path: str, warn: Callable[[str], None] = _ignore) -> list[str]:
                 files.append(str(entry))
             elif not entry.is_dir():
                 warn(f"{entry}: ignored, because it is neither a file nor a link to one")
+                is_editor_lock = entry.name.startswith(".#")
+                if not (entry.exists() or is_editor_lock):
+                    on_broken_link(str(entry))
     except OSError as error:
         raise UserError(f"Error reading '{path}': {system_error_text(error)}") from None
     return files

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
 from serfmp.config.toml_lines import find_bare_keys
+from serfmp.errors import UserError
 
 if TYPE_CHECKING:
     from serfmp.config.json_text import Json
@@ -19,9 +20,18 @@ if TYPE_CHECKING:
 _PARSED_TYPES: Final[Mapping[object, type]] = {float: str, Texts: list, Handlers: list, Tags: dict}
 """Maps setting types to their JSON or TOML types. For example, durations (`float`) are written as strings."""
 
+_GOSSIPED: Final = frozenset({"tags", "services.meta"})
+"""The tables whose entries are sent to all members."""
+
+_SHORTEST_SECRET: Final = 12
+"""Minimum length of a value that counts as a misplaced secret. A shorter one, such as `required`, may be a real tag."""
+
 
 def find_misplaced(content: Json, toml: str) -> Iterator[str]:
-    """Yield a warning for each setting that seems misplaced. `toml` is the file's text, or empty for JSON."""
+    """Yield a warning for each setting that seems misplaced. `toml` is the file's text, or empty for JSON.
+
+    Raise `UserError` for a secret that would be gossiped instead of protecting the agent.
+    """
     if not isinstance(content, dict):
         return
     bare_keys = {}
@@ -32,6 +42,13 @@ def find_misplaced(content: Json, toml: str) -> Iterator[str]:
         if not table or key not in SETTINGS or key == "role" or f"{table}.{key}".lower() in SETTINGS:
             continue
         is_tag = table.lower() == "tags"
+        is_secret = SETTINGS[key].secret and name == key and isinstance(value, str) and len(value) >= _SHORTEST_SECRET
+        if is_secret and line is not None and table.lower() in _GOSSIPED:
+            raise UserError(
+                f"'{name}' is in the [{table}] table (line {line}), so it would be sent to all members instead of "
+                f'protecting the agent; move it above the first table, or write "{name}" in quotation marks if it is '
+                "not a secret"
+            )
         if is_tag and SETTINGS[key].secret:
             continue  # `decode` warns of it, also outside of files
         if line is not None and ("_" in key or (key not in content and _fits(key, value))):

@@ -16,7 +16,7 @@ from serfmp.config.environment import VARIABLES, find_variables, read_variable
 from serfmp.config.files import FileError, find_files, line_of, read_file
 from serfmp.config.settings import DEFAULT_RPC_ADDRESS, SETTINGS, AgentConfig, Handlers, Tags, Texts
 from serfmp.config.tokens import PURPOSES
-from serfmp.errors import CausedError, UserError, find_root_cause
+from serfmp.errors import CausedError, RootCause, UserError, find_root_cause
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
@@ -71,6 +71,8 @@ class GivenSettings:
         """Errors in flags, files and environment variables. Valid values from the same sources are still merged."""
         self.warnings: list[str] = []
         """Problems in files and environment variables that do not prevent startup."""
+        self.broken_links: list[str] = []
+        """The entries of configuration directories that were skipped because their targets do not exist."""
 
     def warn(self, text: str) -> None:
         """Add a warning, ignoring duplicates."""
@@ -142,7 +144,7 @@ def read_files(paths: Iterable[str], errors: Iterable[UserError] = (), timeout: 
     is_complete = True
     for path in paths:
         try:
-            files = find_files(path, settings.warn)
+            files = find_files(path, settings.warn, settings.broken_links.append)
         except UserError as error:
             settings.errors.append(error)
             files, is_complete = [], False
@@ -158,6 +160,20 @@ def read_files(paths: Iterable[str], errors: Iterable[UserError] = (), timeout: 
     if not is_complete:
         raise CausedError(settings.error_text(), find_root_cause(*settings.errors))
     return settings
+
+
+def _require_key_despite_links(settings: GivenSettings) -> None:
+    """Add an error if the gossip key may be behind a broken link, as when a secret store is late at boot.
+
+    An agent that has its key starts anyway: the link may be left over from an application that was removed.
+    """
+    has_key = "encrypt_key" in settings.values or "keyring_file" in settings.values
+    if settings.broken_links and not has_key and not settings.errors:
+        text = (
+            f"Error reading '{settings.broken_links[0]}': the link is broken, and no other setting provides a gossip "
+            "key, so the agent would run unencrypted; restore the link's target, or remove the link"
+        )
+        settings.errors.append(CausedError(text, RootCause.MISSING))
 
 
 class ConfigSource:
@@ -218,6 +234,8 @@ class ConfigSource:
                 f"SERF_RPC_ADDR applies only to clients, so this agent listens on {DEFAULT_RPC_ADDRESS}; to change "
                 "that, set SERFMP_RPC_ADDR"
             )
+        if self._applied is None:  # a reload never changes the key
+            _require_key_despite_links(settings)
         self.latest = settings
         return settings
 

@@ -7,6 +7,7 @@ old and a new token can be valid together. No error and no warning contains a to
 from __future__ import annotations
 
 import posixpath
+import re
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Annotated, Final
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 from serfmp.bound import Bound
 from serfmp.config.declarations import SettingError
 from serfmp.config.text_files import TextFileError, read_text
+from serfmp.errors import UserError
 from serfmp.model.rpc_types import Purpose
 
 if TYPE_CHECKING:
@@ -31,6 +33,9 @@ disables anonymous registration over HTTP.
 """
 
 _WORDS: Final = {Purpose.READ: "read", Purpose.REGISTER: "register"}
+
+_PUNCTUATION: Final = re.compile(r"[ \t!-/:-@\[-`{-~]+")
+"""Matches a line such as `]` or `---`, which anybody could guess if it were a token."""
 
 
 def list_tokens(config: AgentConfig, key: str) -> list[str]:
@@ -157,6 +162,21 @@ def find_kept_tokens(running: AgentConfig, read: AgentConfig) -> tuple[str, dict
     return "", {}
 
 
+def require_client_certificates(running: AgentConfig, reloaded: AgentConfig) -> None:
+    """Raise `UserError` if a reload removes `rpc_tls_ca`, and clients without credentials would gain access by that."""
+    if not running.rpc_tls_ca or reloaded.rpc_tls_ca:
+        return
+    before, after = Tokens(running), Tokens(reloaded)
+    # Unix sockets never use TLS. Over HTTP, `rpc_tls_ca` keeps anonymous clients from draining the node.
+    opens_rpc = not running.rpc_addr.startswith("unix:") and after.without_token(Entrance.RPC)
+    opens_http = running.http_addr and after.without_token(Entrance.HTTP) not in before.without_token(Entrance.HTTP)
+    if opens_rpc or opens_http:
+        raise UserError(
+            "rpc_tls_ca was removed, so clients without a certificate or token would gain access; restore it, set "
+            "rpc_auth, or restart the agent to disable authentication"
+        )
+
+
 def _read_file(key: str, path: str, warn: Callable[[str], None]) -> list[str]:
     try:
         # A pipe would be empty at the first reload, or make the supervisor wait.
@@ -170,4 +190,7 @@ def _read_file(key: str, path: str, warn: Callable[[str], None]) -> list[str]:
         raise SettingError(key, f"Invalid {key}: {path} contains no token; put one token on each line")
     if any(token.startswith("#") for token in tokens):
         raise SettingError(key, f"Invalid {key}: {path} has a line that starts with #; comments are not supported")
+    if any(_PUNCTUATION.fullmatch(token) for token in tokens):
+        text = f"Invalid {key}: {path} has a line with only punctuation, as in JSON; put one bare token on each line"
+        raise SettingError(key, text)
     return tokens

@@ -17,6 +17,17 @@ NEEDS_KEYS = {"bind": "0.0.0.0", "orchestration": True, "state_dir": "FILE.d", "
 CHECK = {"services": [{"name": "web", "port": 443, "check": {"http": "https://localhost/", "tls_ca": "FILE"}}]}
 
 
+def run_agent(*flags):
+    return subprocess.run(
+        [sys.executable, "-m", "serfmp", "agent", *flags],
+        cwd=ROOT,
+        env=os.environ | {"SERFMP_RESTART_ON_SIGTERM": "1"},
+        capture_output=True,
+        timeout=60,
+        check=False,
+    )
+
+
 @pytest.mark.parametrize(
     ("settings", "content", "code"),
     [
@@ -51,12 +62,12 @@ def test_the_exit_code_tells_the_unit_whether_to_try_again(tmp_path, loopback, s
     flags = [f"-config-file={config}", f"-rpc-addr={loopback.endpoint()}"]
     if "bind" not in (settings or {}):
         flags.append(f"-bind={loopback.endpoint()}")
-    done = subprocess.run(
-        [sys.executable, "-m", "serfmp", "agent", *flags],
-        cwd=ROOT,
-        env=os.environ | {"SERFMP_RESTART_ON_SIGTERM": "1"},
-        capture_output=True,
-        timeout=60,
-        check=False,
-    )
+    done = run_agent(*flags)
     assert done.returncode == code, done.stdout
+
+
+def test_the_unit_tries_again_while_the_key_may_be_behind_a_broken_link(tmp_path, loopback):
+    (tmp_path / "secrets.json").symlink_to(tmp_path / "late")
+    (tmp_path / "agent.json").write_text(json.dumps(NEEDS_KEYS).replace("FILE", str(tmp_path / "state")))
+    done = run_agent(f"-config-dir={tmp_path}", f"-rpc-addr={loopback.endpoint()}")
+    assert (done.returncode, b"the link is broken" in done.stdout) == (1, True)

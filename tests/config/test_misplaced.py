@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from serfmp.config.files import FileError, read_file
+from serfmp.config.settings import SETTINGS
+from serfmp.errors import UserError
 
 SERVICE = '[[services]]\nname = "web"\nport = 80\n'
 
@@ -30,6 +32,28 @@ def test_a_setting_below_a_header_is_named_with_its_line(tmp_path: Path, table: 
     (warning,) = list_warnings(tmp_path, f"{table}{line}\n")
     assert f"'{line.split(maxsplit=1)[0]}'" in warning
     assert f"(line {len(table.splitlines()) + 1}); move it above" in warning
+
+
+@pytest.mark.parametrize("table", ["[tags]\n", SERVICE + "[services.meta]\n"])
+@pytest.mark.parametrize("key", [key for key, setting in SETTINGS.items() if setting.secret])
+def test_a_secret_that_would_be_gossiped_is_an_error(tmp_path: Path, table: str, key: str) -> None:
+    with pytest.raises(UserError, match=rf"'{key}' is in .* \(line {len(table.splitlines()) + 1}\).*move it") as raised:
+        list_warnings(tmp_path, f'{table}{key} = "twelve-chars"\n')
+    assert "twelve-chars" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '[tags]\nrpc_auth = "eleven-char"',
+        '[tags]\nRPC_AUTH = "twelve-chars"',
+        '[tags]\n"rpc_auth" = "twelve-chars"',
+        '[tags]\nrpc_auth_file = "/etc/serfmp/control.token"',
+        SERVICE + '[services.check]\nhttp = "/"\n[services.check.headers]\nread_token = "twelve-chars"',
+    ],
+)
+def test_an_entry_that_may_be_meant_is_only_a_warning(tmp_path: Path, text: str) -> None:
+    assert len(list_warnings(tmp_path, text)) == 1
 
 
 def test_json_gets_a_warning_for_a_name_that_is_no_usual_word(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from serfmp.config.handlers import HANDLERS_LIMIT, HANDLERS_SIZE_LIMIT
 from serfmp.config.settings import SETTINGS, AgentConfig
 from serfmp.config.source import ConfigSource
-from serfmp.errors import UserError
+from serfmp.errors import RootCause, UserError, find_root_cause
 from serfmp.process.packing import pack, unpack
 
 
@@ -154,3 +154,22 @@ def test_only_rpc_gets_the_handlers_with_the_configuration(tmp_path: Path) -> No
 def test_a_single_backslash_in_toml_is_explained(tmp_path: Path, path: str) -> None:
     with pytest.raises(UserError, match="or put the string in single quotes"):
         load(tmp_path / "c.toml", f'log_file = "{path}"\n')
+
+
+def test_a_broken_link_stops_only_the_start_of_an_agent_without_a_key(tmp_path: Path) -> None:
+    def build(source: ConfigSource) -> list[str]:
+        source.read()
+        source.build(lambda _text: None)
+        return source.latest.warnings
+
+    (tmp_path / ".#secrets.json").symlink_to("user@host.1")  # an editor's lock
+    running = ConfigSource([str(tmp_path)], {})
+    build(running)
+    (tmp_path / "secrets.json").symlink_to("late")
+    with pytest.raises(UserError, match=r"secrets\.json': the link is broken") as raised:
+        build(ConfigSource([str(tmp_path)], {"rpc_auth": "token"}))
+    assert find_root_cause(raised.value) == RootCause.MISSING  # so the systemd unit tries again
+    with_flag = ConfigSource([str(tmp_path)], {"keyring_file": "keyring.json"})
+    with_variable = ConfigSource([str(tmp_path)], {}, variables={"SERFMP_ENCRYPT_KEY": "A" * 43 + "="})
+    for source in (running, with_flag, with_variable):
+        assert "/secrets.json: ignored" in build(source)[-1]

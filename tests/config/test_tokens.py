@@ -1,10 +1,13 @@
 """The settings of tokens, and their files."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from serfmp.client.environment import choose_token
 from serfmp.config.build import build_config
-from serfmp.config.tokens import Entrance, Tokens, find_kept_tokens
+from serfmp.config.settings import AgentConfig
+from serfmp.config.tokens import Entrance, Tokens, find_kept_tokens, require_client_certificates
 from serfmp.errors import UserError
 from serfmp.model.rpc_types import Purpose
 
@@ -27,11 +30,14 @@ def test_agent_and_client_read_a_file_alike(tmp_path, encoding):
         (None, {}, "cannot read .*: No such file"),
         (" \n", {}, "contains no token"),
         ("# viewers\nhush", {}, "comments are not supported"),
+        ('[\n  "hush"\n]\n', {}, "only punctuation"),
+        ('{"tokens": ["hush"\n] }', {}, "only punctuation"),
+        ("---\nhush", {}, "only punctuation"),
         ("hush" * 5000, {}, "exceeds the limit"),
         ("hush", {"read_token": "other"}, "Both read_token and read_token_file"),
         ("hush", {"rpc_auth": "hush"}, "must differ from rpc_auth"),
     ],
-    ids=range(6),
+    ids=range(9),
 )
 def test_a_wrong_file_is_refused_without_its_content(tmp_path, content, given, error):
     if content is not None:
@@ -115,3 +121,25 @@ def test_the_rights_without_a_token_follow_from_sockets_certificates_and_tokens(
 def test_an_http_socket_may_control_only_beside_the_rpc_socket(fields, rights):
     config = build().changed({"rpc_addr": "unix:///run/agent/rpc", "http_addr": "unix:/run/agent/http"} | fields)
     assert Tokens(config).without_token(Entrance.HTTP) == rights
+
+
+@pytest.mark.parametrize(
+    ("others", "opens"),
+    [
+        ({}, True),
+        ({"read_token": "t"}, True),
+        ({"control_socket": "/c"}, True),
+        ({"control_socket": "/c", "register_token": "t"}, True),
+        ({"rpc_addr": "unix:///d/rpc", "http_addr": "unix:///d/http"}, True),
+        ({"rpc_auth": "t", "http_addr": "127.0.0.1:8500"}, False),
+        ({"control_socket": "/c", "read_token": "t"}, False),
+        ({"rpc_addr": "unix:///d/rpc", "http_addr": "127.0.0.1:8500"}, False),
+    ],
+)
+def test_a_reload_removes_the_client_ca_only_if_anonymous_clients_gain_nothing(others, opens):
+    without = AgentConfig("n").changed(others)
+    running = without.changed({"rpc_tls_ca": "ca.pem"})
+    for before, after in ((without, without), (without, running), (running, running)):
+        require_client_certificates(before, after)
+    with pytest.raises(UserError, match="rpc_tls_ca was removed") if opens else nullcontext():
+        require_client_certificates(running, without)
