@@ -233,7 +233,8 @@ class Reload:
             validate_tag_change(running, read.services, tags)
         except UserError as error:
             raise UserError(f"Failed to update tags: {error}") from None
-        changes = describe_reloaded(running, read, tags) + describe_kept(self._started, read)
+        changes = describe_reloaded(running, read, tags)
+        changes += map(self._source.latest.redact, describe_kept(self._started, read))  # their files were not opened
         if kept_key:
             changes.append(f"{kept_key} removed, so clients would need no token (needs a restart, not applied)")
         self._given_tags = given

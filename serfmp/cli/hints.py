@@ -115,16 +115,28 @@ def hint_after(error: UsageError, command: Command, args: Sequence[str]) -> str:
         meant = [error.command, *connection, *(error.words or ())]
     else:
         meant = _help(command, line) if line == command.split(args) else _spell(command, line)
-    return f"{error.advice} {_try(meant)}".lstrip()
+    return f"{error.advice} {_try(meant, command, args)}".lstrip()
 
 
 def hint_at(command: Command, args: Sequence[str]) -> str:
     """Return the "Try: …" hint for a command that was misnamed, or typed after its flags."""
-    return _try(_spell(command, _guess_line(command, args)))
+    return _try(_spell(command, _guess_line(command, args)), command, args)
 
 
-def _try(words: Sequence[str]) -> str:
-    return f"Try: serfmp {shell_line(*hide_secrets(words, 'SECRET'))}"
+def redact_arguments(message: str, args: Sequence[str], command: Command | None = None, mask: str = "(secret)") -> str:
+    """Return a message without the secrets that `args`, the arguments of `command`, contain."""
+    from serfmp.cli.secret_arguments import find_secrets  # see `serfmp.text.redaction`
+    from serfmp.text.redaction import redact
+
+    return redact(message, find_secrets(args, command), mask)
+
+
+def _try(words: Sequence[str], command: Command, args: Sequence[str]) -> str:
+    hidden = hide_secrets(words, "SECRET")
+    for line in (args, words):  # a misspelled flag is recognized only after its correction
+        hidden = [redact_arguments(word, line, command, "SECRET") for word in hidden]
+    # The agent takes only the file of a token, so that is the guess for `-rpc-auth=TOKEN`.
+    return f"Try: serfmp {shell_line(*(re.sub('-file=SECRET$', '-file=PATH', word) for word in hidden))}"
 
 
 def _guess_line(command: Command, args: Sequence[str]) -> Line:

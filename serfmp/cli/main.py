@@ -23,7 +23,15 @@ from typing import Final
 from serfmp.cli.catalog import COMMANDS, COMPLETION_VARIABLE, command_list, load_command
 from serfmp.cli.command import Command
 from serfmp.cli.flags import VERSION_FLAGS, FlagError, UsageError, before_dashes, is_flag
-from serfmp.cli.hints import NOT_OFFERED, find_meant, hint_after, hint_at, translate_command, unknown_command
+from serfmp.cli.hints import (
+    NOT_OFFERED,
+    find_meant,
+    hint_after,
+    hint_at,
+    redact_arguments,
+    translate_command,
+    unknown_command,
+)
 from serfmp.cli.mistakes import confirm, warn
 from serfmp.cli.output import OutputError, complain, flush, open_streams, say
 from serfmp.cli.powershell import read_as_typed
@@ -126,7 +134,7 @@ def _explain_unknown(name: str, flags: list[str], rest: list[str]) -> str:
         hint = f"{COMMANDS[meant]}. {hint}"
     else:
         meant = ""
-    return f"{visible(unknown_command(name, meant))}\n{visible(hint)}"
+    return f"{visible(redact_arguments(unknown_command(name, meant), [*flags, name]))}\n{visible(hint)}"
 
 
 def _run(command: Command, words: list[str]) -> int:
@@ -137,10 +145,12 @@ def _run(command: Command, words: list[str]) -> int:
             _report_mistakes(command, words)
             return command.invoke(context) or 0
     except UsageError as error:
-        (complain if isinstance(error, FlagError) else report)(visible_lines(str(error)))
+        (complain if isinstance(error, FlagError) else report)(
+            visible_lines(redact_arguments(str(error), words, command))
+        )
         complain(visible(hint_after(error, command, words)))
     except UserError as error:
-        report(command.prefix + visible_lines(str(error)))
+        report(command.prefix + visible_lines(redact_arguments(str(error), words, command)))
         if error.advice:
             complain(visible_lines(f"Hint: {error.advice}"))
     return command.error_code
@@ -148,7 +158,7 @@ def _run(command: Command, words: list[str]) -> int:
 
 def _report_mistakes(command: Command, words: list[str]) -> None:
     """Warn about likely mistakes on the command line. Raise `UsageError` if the user declines to continue."""
-    if texts := list(command.find_mistakes(words)):
+    if texts := [redact_arguments(text, words, command) for text in command.find_mistakes(words)]:
         *others, last = texts
         for text in others:
             warn(text)

@@ -108,7 +108,11 @@ def choose_token(token: str, path: str) -> str:
         with open(path, "rb") as file:  # noqa: PTH123  every command imports this module, and few need pathlib
             data = file.read(_READ_SIZE)
     except OSError as error:
-        raise ConnectError(f"cannot read the token in {path}: {error.strerror}") from error
+        from serfmp.text.redaction import redact_path
+
+        shown = redact_path(path)
+        cause = error if shown == path else None  # a traceback would show the name
+        raise ConnectError(f"cannot read the token in {shown}: {error.strerror}") from cause
     is_utf16 = data.startswith((b"\xff\xfe", b"\xfe\xff"))  # as Windows PowerShell writes files
     text = data.decode("utf-16", "replace") if is_utf16 else data.decode("utf-8-sig", "surrogateescape")
     if not text.strip():

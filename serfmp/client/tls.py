@@ -81,7 +81,7 @@ def _make_context(tls: Tls) -> ssl.SSLContext:
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
     if not tls.cert:
         if tls.key:
-            raise ConnectError(f"tls: -rpc-tls-key '{tls.key}' requires -rpc-tls-cert")
+            raise ConnectError(f"tls: -rpc-tls-key '{_show(tls.key)}' requires -rpc-tls-cert")
         return context
     for path in filter(None, (tls.cert, tls.key)):
         try:
@@ -108,7 +108,13 @@ def _explain_file(what: str, path: str, error: OSError) -> str:
         if error.reason == "KEY_VALUES_MISMATCH":
             return f"tls: the {what} '{path}' cannot be used: the private key does not match it"
         return f"tls: the {what} '{path}' cannot be used: it is not a complete PEM file"
-    return f"tls: the {what} '{path}': {system_error_text(error)}"
+    return f"tls: the {what} '{_show(path)}': {system_error_text(error)}"
+
+
+def _show(path: str) -> str:
+    from serfmp.text.redaction import redact_path
+
+    return redact_path(path)
 
 
 def prepare(address: str, tls: Tls | ssl.SSLContext) -> tuple[ssl.SSLContext, str]:

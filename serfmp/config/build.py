@@ -42,7 +42,7 @@ from serfmp.system.files import find_name_fault, named_group, runtime_base
 from serfmp.text.addresses import TLS_SCHEME
 from serfmp.wire.address import SRV_SCHEME
 from serfmp.wire.crypto import Keyring
-from serfmp.wire.join_address import EXEC_SCHEME, is_list
+from serfmp.wire.join_address import EXEC_SCHEME, is_list, may_have_credentials
 from serfmp.wire.messages import NAME_MAX
 from serfmp.wire.networks import Networks
 from serfmp.wire.packet import PacketFormat
@@ -153,14 +153,20 @@ def _warn_of_impossible_seeds(config: AgentConfig, warn: Warn) -> None:
 
 
 def _drop_credentials(seeds: tuple[str, ...]) -> tuple[str, ...]:
-    """Replace Consul cloud auto-join seeds (`provider=...`) with a placeholder.
+    """Remove the credentials from seeds that are no addresses, such as Consul's `provider=...` or a misspelled `exec:`.
 
-    Such seeds can contain credentials, which would leak to the log, DNS and other members if treated as host names.
+    They would leak to the log, DNS and other members if treated as host names.
     """
-    if not _has_cloud_syntax(seeds):
-        return seeds
     # An environment variable is split at spaces, so each word may be a seed.
-    return (*(seed for seed in seeds if is_list(seed) or "=" not in seed), "provider=HIDDEN")
+    if _has_cloud_syntax(seeds):
+        return (*(seed for seed in seeds if is_list(seed) or "=" not in seed), "provider=HIDDEN")
+    line = " ".join(seed for seed in seeds if not is_list(seed))
+    if not may_have_credentials(line):
+        return seeds
+    from serfmp.text.redaction import find_in_seed, redact
+
+    secrets = find_in_seed(line)
+    return tuple(seed if is_list(seed) else redact(seed, secrets, "HIDDEN") for seed in seeds)
 
 
 def _has_cloud_syntax(seeds: tuple[str, ...]) -> bool:

@@ -25,6 +25,7 @@ from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
 from serfmp.config.text_files import TextFileError, read_text
 from serfmp.config.tokens import FILE_LIMIT
 from serfmp.errors import CausedError, RootCause, UserError, suggestion, system_error_text
+from serfmp.wire.join_address import may_have_credentials
 
 if TYPE_CHECKING:
     from serfmp.config.json_text import Json
@@ -93,7 +94,7 @@ def remove_secrets(environment: MutableMapping[str, str]) -> None:
     for name in _PRIVATE:
         environment.pop(name, None)
     for name in ("SERFMP_RETRY_JOIN", "SERFMP_START_JOIN"):
-        if "exec:" in environment.get(name, ""):  # the command may have the credentials of a cloud
+        if may_have_credentials(environment.get(name, "")):
             del environment[name]
 
 
@@ -154,12 +155,21 @@ def _advise(name: str) -> str | None:
     return suggestion(rest, [known.removeprefix(PREFIX) for known in VARIABLES], PREFIX)
 
 
-def read_variable(name: str, text: str, given: Collection[str], warn: Warn) -> Json:
+def read_variable(
+    name: str,
+    text: str,
+    given: Collection[str],
+    warn: Warn,
+    on_input: Callable[[Mapping[str, Json]], None] = lambda _values: None,
+) -> Json:
     """Convert the text of the environment variable `name` to its setting's value. Raise `UserError` if invalid.
 
     `given` names all variables that are set, so that a secret set both directly and through `_FILE` is rejected.
+    `on_input` gets the setting before it is validated: first as text, then parsed.
     """
     setting = VARIABLES[name]
+    if name not in _SECRET_PATHS:
+        on_input({setting.key: text})
 
     def warn_here(warning: str) -> None:
         warn(f"{name}: {warning}")
@@ -179,6 +189,7 @@ def read_variable(name: str, text: str, given: Collection[str], warn: Warn) -> J
         value = _parse(setting, text, warn_here)
         if setting.type in {str, int, bool}:
             return value
+        on_input({setting.key: value})
         return decode({setting.key: value}, warn=warn_here)[setting.key]
     except UserError as error:
         raise UserError(f"Invalid {name}: {error}") from None
@@ -271,7 +282,8 @@ def _split(setting: Setting, text: str) -> list[str]:
             entries.append(line)
         elif setting.type == Texts:
             addresses, *command = re.split(r"(?:^|[,\s])(?=exec:)", line, maxsplit=1)
-            entries += addresses.replace(",", " ").split() + command
+            # A quoted value stays in one piece, so that `password="a b"` is recognized as a whole.
+            entries += re.findall(r"""(?:="[^"]*"|='[^']*'|[^\s,])+""", addresses) + command
         else:
             entries += line.split(",")
     return [entry.strip() for entry in entries if entry.strip()]

@@ -88,8 +88,8 @@ class FileError(CausedError):
         self.lines = lines
 
 
-def _ignore(_warning: str) -> None:
-    """Discard a warning. This is the default `warn` callback."""
+def _ignore(_value: object) -> None:
+    """Do nothing. This is the default for callbacks such as `warn`."""
 
 
 def find_files(
@@ -127,12 +127,15 @@ def _is_converted(path: Path) -> bool:
 
 
 def read_file(
-    path: str, warn: Callable[[str], None] = _ignore, timeout: float | None = None
+    path: str,
+    warn: Callable[[str], None] = _ignore,
+    timeout: float | None = None,
+    on_parsed: Callable[[Mapping[str, Json]], None] = _ignore,
 ) -> tuple[dict[str, Json], dict[str, int]]:
     """Return a file's values and line numbers, by key. Raise `UserError` on failure (`FileError` for invalid entries).
 
     Line numbers are omitted for a one-line file. `warn` gets warnings that begin with the path. `timeout` is passed to
-    `read_bytes`.
+    `read_bytes`. `on_parsed` gets the content before it is validated.
     """
     try:
         text = decode_text(read_bytes(path, timeout=timeout), path, warn)
@@ -147,6 +150,8 @@ def read_file(
 
     try:
         content, lines = _parse_toml(text) if is_toml else _parse_json(text, path, warn)
+        if isinstance(content, dict):
+            on_parsed(content)
         if not is_toml and isinstance(content, dict) and _SERVICE_KEYS & {key.lower() for key in content}:
             from serfmp.config.consul_files import gather_services  # an agent without services does not load it
 

@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from serfmp.config.build import Warn
     from serfmp.model.questions import Body
 
-_SECRET: Final = "(secret)"  # noqa: S105  shown in place of one
-
 FLAG: Final = "flag"
 """The source label for settings given as command-line flags."""
 
@@ -73,10 +71,22 @@ class GivenSettings:
         """Problems in files and environment variables that do not prevent startup."""
         self.broken_links: list[str] = []
         """The entries of configuration directories that were skipped because their targets do not exist."""
+        self.inputs: list[Mapping[str, object]] = []
+        """The values of each source before validation, until `redact` has taken their secrets."""
+        self._secrets: set[str] = set()
+
+    def redact(self, message: str) -> str:
+        """Return a message about these settings without their secrets."""
+        from serfmp.config.secret_values import find_secrets  # see `serfmp.text.redaction`
+        from serfmp.text.redaction import redact
+
+        while self.inputs:
+            self._secrets.update(find_secrets(self.inputs.pop()))
+        return redact(message, self._secrets)
 
     def warn(self, text: str) -> None:
         """Add a warning, ignoring duplicates."""
-        if text not in self.warnings:
+        if (text := self.redact(text)) not in self.warnings:
             self.warnings.append(text)
 
     def merge(self, source: str, values: Mapping[str, Any], lines: Mapping[str, int] | None = None) -> None:
@@ -123,7 +133,10 @@ class GivenSettings:
             place = f" ({key} in {source})" if source != FLAG else ""
             if not place and key and SETTINGS[key].flag and len(self.errors) > 1:
                 place = f" (-{SETTINGS[key].flag})"
-            texts.append(f"{error}{place}")
+            text = self.redact(str(error))
+            if text != str(error) and key and SETTINGS[key].value == "path":
+                text += "; its value must be the path of a file, not the secret"
+            texts.append(f"{text}{place}")
         return "\n".join(texts)
 
     def remove(self, error: UserError) -> bool:
@@ -150,7 +163,7 @@ def read_files(paths: Iterable[str], errors: Iterable[UserError] = (), timeout: 
             files, is_complete = [], False
         for file in files:
             try:
-                settings.merge(file, *read_file(file, settings.warn, timeout))
+                settings.merge(file, *read_file(file, settings.warn, timeout, settings.inputs.append))
             except FileError as error:
                 settings.errors.append(error)
                 settings.merge(file, error.values, error.lines)
@@ -223,6 +236,7 @@ class ConfigSource:
         for variable, (key, file) in SERVICE_DIRECTORIES.items():
             if service.get(variable) and key not in settings.values:
                 settings.merge(variable, {key: f"{service[variable]}{file}"})
+        settings.inputs.append(self._flags)
         self._merge_variables(settings)
         settings.merge(FLAG, self._flags)
         for key, value in (self._dev_defaults or {}).items():
@@ -251,7 +265,7 @@ class ConfigSource:
                 settings.override(FLAG, key, setting.default if self._flags[key] is None else self._flags[key])
                 continue
             try:
-                value = read_variable(name, text, variables, settings.warn)
+                value = read_variable(name, text, variables, settings.warn, settings.inputs.append)
                 if value and isinstance(value, list | tuple):
                     # A start script may keep an entry in a variable of this name, and also pass it as a flag.
                     others = [*settings.values.get(key, ()), *cast("Sequence[Body]", self._flags.get(key) or ())]
@@ -284,7 +298,7 @@ class ConfigSource:
             is_valid = not given.errors
             try:
                 # Without the wrong settings, other warnings would appear.
-                warn_once = warn if is_valid else lambda _text: None
+                warn_once = (lambda text: warn(given.redact(text))) if is_valid else lambda _text: None
                 config = check(build_config(given.values, warn_once, accepts_expired=accepts_expired), is_valid)
             except UserError as error:
                 given.errors.append(error)
@@ -310,6 +324,8 @@ class ConfigSource:
 
     def rows(self, config: AgentConfig) -> list[tuple[str, Any, str]]:
         """Return (key, value, source) for each setting in effect. Secrets are hidden, and "" becomes None."""
+        from serfmp.config.secret_values import hide_setting  # see `serfmp.text.redaction`
+
         given = self._applied or self.latest
         present = {
             "bind": join_host_port(config.bind_host, config.bind_port),
@@ -325,12 +341,8 @@ class ConfigSource:
         rows = []
         for key, setting in SETTINGS.items():
             value = present.get(key, given.values.get(key, getattr(config, setting.field)))
-            if setting.secret and value:
-                value = _SECRET
-            elif key == "services":
-                value = _hide_headers(value)
             source = self._source_of_tags(config) if key == "tags" else given.sources.get(key, "default")
-            rows.append((key, None if value == "" else value, source))
+            rows.append((key, None if value == "" else hide_setting(key, value), source))
         return rows
 
     def _source_of_tags(self, config: AgentConfig) -> str:
@@ -342,15 +354,3 @@ class ConfigSource:
             tags["role"] = given.values["role"]
         source = given.sources.get("tags", "default")
         return source if tags == config.tags else f"{source}, changed at run time"
-
-
-def _hide_headers(value: Body) -> Body:
-    """Redact HTTP header values in the `services` setting."""
-    if isinstance(value, list | tuple):
-        return list(map(_hide_headers, value))
-    if not isinstance(value, dict):
-        return value
-    return {
-        key: dict.fromkeys(item, _SECRET) if key == "headers" and isinstance(item, dict) else _hide_headers(item)
-        for key, item in value.items()
-    }

@@ -29,6 +29,7 @@ from serfmp.doctor.start import diagnose_encryption
 from serfmp.errors import UserError
 from serfmp.text.plurals import counted
 from serfmp.wire.address import join_host_port
+from serfmp.text.redaction import find_by_shape, redact
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.packet import PacketFormat
 
@@ -95,7 +96,8 @@ def _read_keyring(path: str) -> Keyring:
     try:
         return Keyring(read_keyring_file(path))
     except UserError as error:
-        raise UserError(f"gossip is encrypted, and the keyring file '{path}' cannot be read: {error}") from error
+        text = f"gossip is encrypted, and the keyring file '{path}' cannot be read: {error}"
+        raise UserError(redact(text, find_by_shape(path))) from error
 
 
 def _diagnose_ports(subject: Subject, limit: int, packet_format: PacketFormat) -> list[Finding]:

@@ -22,6 +22,11 @@ _FILE: Final = (
 """Matches recognizable file paths, which need no redaction. A leading slash alone could begin a secret."""
 
 
+def is_file_name(word: str) -> bool:
+    """Return whether a word has a common file extension, or begins with a common directory."""
+    return re.fullmatch(_FILE, word) is not None
+
+
 def hide_arguments(command: str) -> str:
     """Redact a command line: keep the program and file paths, and replace everything else with `HIDDEN`."""
     program, *rest = re.findall(_WORD, command) or [""]
@@ -29,7 +34,7 @@ def hide_arguments(command: str) -> str:
         program = HIDDEN
     shown = [program]
     for word in rest:
-        if re.fullmatch(_FILE, word.strip("\"'")):
+        if is_file_name(word.strip("\"'")):
             shown.append(word)
         elif shown[-1] != HIDDEN:
             shown.append(HIDDEN)

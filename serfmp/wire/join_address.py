@@ -7,6 +7,7 @@ that prints addresses.
 
 from __future__ import annotations
 
+import re
 from typing import Final, NamedTuple
 
 from serfmp.errors import UserError
@@ -35,6 +36,11 @@ def is_command(text: str) -> bool:
 def is_list(text: str) -> bool:
     """Return whether an address is `srv:` or `exec:`, which expand to a list of addresses."""
     return text.startswith(SRV_SCHEME) or is_command(text)
+
+
+def may_have_credentials(text: str) -> bool:
+    """Return whether a list of seeds contains more than addresses: a command, `name=value`, a flag or a URL."""
+    return re.search(rf"{EXEC_SCHEME}|=|://|(?<!\S)-", text) is not None
 
 
 def describe_seed(text: str) -> str:

@@ -22,6 +22,7 @@ from serfmp.process.background import BackgroundThread
 from serfmp.system.capture import capture
 from serfmp.system.survivors import Survivors
 from serfmp.text.plurals import and_more
+from serfmp.text.redaction import find_in_seed, redact
 from serfmp.wire.address import join_host_port
 from serfmp.wire.join_address import EXEC_SCHEME, describe_seed, parse_join_address
 
@@ -42,6 +43,9 @@ ADDRESSES_LIMIT: Final[Annotated[int, Bound("a random choice of them is used")]]
 
 QUOTED: Final = 200
 """Maximum number of characters of command output quoted in a message."""
+
+_SEARCHED: Final = 8192
+"""Number of characters of output that are redacted before the quote is cut from them, so that it splits no secret."""
 
 _NO_ADDRESS: Final = frozenset({"", "none", "null", "<none>", "-"})
 """What programs print for a machine without an address, such as one that is stopped."""
@@ -110,7 +114,8 @@ def run_seed_command(
     Pass only seeds from the operator's own configuration. This call blocks.
     """
     deadline = time.monotonic() + seconds
-    listing = parse_output(_read_output(seed.removeprefix(EXEC_SCHEME), seconds, directory, survivors))
+    command = seed.removeprefix(EXEC_SCHEME)
+    listing = parse_output(_read_output(command, seconds, directory, survivors), command)
     chosen = listing.seeds
     if len(chosen) > ADDRESSES_LIMIT:
         chosen = random.sample(chosen, ADDRESSES_LIMIT)
@@ -141,11 +146,16 @@ def _read_output(line: str, seconds: float, directory: str, survivors: Survivors
         return output
     failure = command_failure_text(code, seconds)
     # The reason is usually last.
-    reason = " ".join((errors or output).decode(errors="replace").split())[-QUOTED:]
+    reason = _redact(" ".join((errors or output).decode(errors="replace").split())[-_SEARCHED:], line)[-QUOTED:]
     raise UserError(f"the command {failure}" + (f": {reason}" if reason else ""))
 
 
-def parse_output(data: bytes) -> Listing:
+def _redact(output: str, command: str) -> str:
+    """Remove credentials from the output of a command: usage errors repeat its arguments, with variables expanded."""
+    return redact(output, find_in_seed(command) | find_in_seed(output))
+
+
+def parse_output(data: bytes, command: str = "") -> Listing:
     """Return the unique addresses and host names in a command's output, and the lines that are skipped."""
     seeds: list[str] = []
     faults: list[str] = []
@@ -156,7 +166,9 @@ def parse_output(data: bytes) -> Listing:
         if all(map(_is_seed, entries)):
             seeds += entries
         else:
-            faults.append(f"line {number} is not a list of addresses: {line.strip()[:QUOTED]!r}")
+            # Only the first fault is ever shown.
+            quoted = "" if faults else f": {_redact(line.strip()[:_SEARCHED], command)[:QUOTED]!r}"
+            faults.append(f"line {number} is not a list of addresses{quoted}")
     return Listing(list(dict.fromkeys(seeds)), faults)
 
 

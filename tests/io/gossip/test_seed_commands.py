@@ -71,6 +71,23 @@ def test_a_failure_has_its_reason(line: str, reason: str) -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize(
+    "line",
+    [
+        "echo unrecognized: --token=own4Made7Sesame >&2; exit 2",
+        "echo unrecognized: --token $FROM_VARIABLE; exit 2",
+        "f() { echo unrecognized: $2 >&2; exit 2; }; f --password own4Made7Sesame",
+        "echo unrecognized password=own4Made7Sesame",
+    ],
+)
+def test_a_failure_does_not_repeat_the_credentials(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FROM_VARIABLE", "own4Made7Sesame")
+    with pytest.raises(UserError, match=r"unrecognized.*\(secret\)") as raised:
+        run_seed_command(f"exec:{line}", 7946)
+    assert "Sesame" not in str(raised.value)
+
+
+@pytest.mark.integration
 def test_a_long_list_is_sampled() -> None:
     seeds = run_seed_command("exec:seq -f 127.0.0.%g 200", 7000).seeds
     assert len(set(seeds)) == ADDRESSES_LIMIT
