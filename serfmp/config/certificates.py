@@ -14,13 +14,13 @@ import re
 import ssl
 import stat
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import (
@@ -36,6 +36,7 @@ from serfmp.config.declarations import SettingError
 from serfmp.config.text_files import TextFileError, decode_text, read_bytes
 from serfmp.errors import system_error_text
 from serfmp.system import files, memory
+from serfmp.text.digests import short_digest
 from serfmp.text.plurals import counted
 
 FILE_LIMIT: Final[Annotated[int, Bound("the file is rejected")]] = 1024 * 1024
@@ -88,6 +89,7 @@ def read_certificates(
             f"'{key}'"
         )
     authorities = _pem(_certificates(CA_KEY, ca)) if ca else b""
+    warn_of_issuers(cert, ca, warn)
     found = Certificates(_pem(chain) + _key_pem(private, key_file), authorities)
     try:
         server_context(found)
@@ -95,6 +97,61 @@ def read_certificates(
         reason = (error.reason or str(error)).lower().replace("_", " ")
         raise _error(CERT_KEY, f"OpenSSL rejected '{cert}': {reason}") from None
     return found
+
+
+def warn_of_issuers(cert: str, ca: str, warn: Callable[[str], None]) -> None:
+    """Warn about each CA that clients depend on, and that has expired or soon will. May raise `SettingError`.
+
+    It is no error, because a client may know another path to a root.
+    """
+    own, *chain = _certificates(CERT_KEY, cert)
+    authorities = _certificates(CA_KEY, ca) if ca else []
+    now = datetime.now(UTC)
+    for issuer in dict.fromkeys([*_list_issuers(own, chain + authorities), *_list_client_issuers(authorities)]):
+        end = _expiry(issuer)
+        if (end - now).days < RENEW_DAYS:
+            warn(
+                f"==> Warning: the CA {issuer.subject.rfc4514_string()!r} in '{cert if issuer in chain else ca}' "
+                f"{'expired' if end < now else 'expires'} on {end:%Y-%m-%d}, after which TLS clients that rely on it "
+                "cannot connect: replace it, and reload the agent"
+            )
+
+
+def _list_issuers(certificate: x509.Certificate, known: list[x509.Certificate]) -> Iterator[x509.Certificate]:
+    """Yield the path from a certificate toward its root. Of a CA that was renewed, take the latest certificate."""
+    left = list(known)
+    while certificate.issuer != certificate.subject:
+        issuers = [candidate for candidate in left if _has_issued(candidate, certificate)]
+        if not issuers:
+            return
+        certificate = max(issuers, key=_expiry)
+        left.remove(certificate)  # CAs can sign each other
+        yield certificate
+
+
+def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except InvalidSignature:  # the CA's successor can have the same name
+        return False
+    except (TypeError, ValueError, UnsupportedAlgorithm):
+        return certificate.issuer == issuer.subject
+    return True
+
+
+def _list_client_issuers(authorities: list[x509.Certificate]) -> list[x509.Certificate]:
+    """Return the CAs of a bundle that probably sign clients: the root that lasts longest, and the intermediates.
+
+    Bundles often keep a retired root beside its successor.
+    """
+    by_expiry = sorted(authorities, key=_expiry)
+    roots = [one for one in by_expiry if one.issuer == one.subject]
+    latest_by_name = {one.subject: one for one in by_expiry}
+    return [*roots[-1:], *(one for one in latest_by_name.values() if one not in roots)]
+
+
+def _expiry(certificate: x509.Certificate) -> datetime:
+    return certificate.not_valid_after_utc
 
 
 def server_context(certificates: Certificates) -> ssl.SSLContext:
@@ -119,6 +176,21 @@ def describe(pem: bytes) -> str:
     first = x509.load_pem_x509_certificates(pem)[0]
     until = first.not_valid_after_utc.strftime("%Y-%m-%d")
     return f"{first.subject.rfc4514_string() or 'no name'!r} (serial {first.serial_number:x}, expires {until})"
+
+
+def summarize(certificates: Certificates) -> dict[str, str]:
+    """Return the statistics by which `serfmp doctor` tells whether an agent has loaded the current files."""
+    chain = _pem(x509.load_pem_x509_certificates(certificates.identity))  # without the key
+    return {
+        "rpc_certificate": describe(chain),
+        "rpc_certificate_digest": short_digest(chain),
+        "rpc_client_ca_digest": short_digest(certificates.authorities),
+    }
+
+
+def summarize_files(cert: str, ca: str) -> dict[str, str]:
+    """Return what `summarize` would after a reload. Raise `SettingError` if a file is unreadable."""
+    return summarize(Certificates(_pem(_certificates(CERT_KEY, cert)), _pem(_certificates(CA_KEY, ca)) if ca else b""))
 
 
 def read_expiry(pem: bytes) -> datetime:

@@ -28,8 +28,8 @@ from serfmp.doctor.gossip import FULL_PACKET, Failure, FailureKind
 from serfmp.doctor.start import diagnose_encryption
 from serfmp.errors import UserError
 from serfmp.text.plurals import counted
-from serfmp.wire.address import join_host_port
 from serfmp.text.redaction import find_by_shape, redact
+from serfmp.wire.address import join_host_port
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.packet import PacketFormat
 

@@ -1,16 +1,17 @@
-"""Checks the agent's host: clock, limits, runtime directory and certificates."""
+"""Checks the agent's host: clock, limits, runtime directory, certificates and secret files."""
 
 from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from serfmp.agent.runtime_directory import socket_room
 from serfmp.agent.sockets import UDP_RECEIVE_BUFFER
+from serfmp.config.tokens import PURPOSES
 from serfmp.doctor.finding import Finding, Status
 from serfmp.doctor.handlers import diagnose_handlers
 from serfmp.doctor.orchestration import diagnose_state_dir
@@ -22,11 +23,13 @@ from serfmp.system.paths import advise_on_directory, containing_directory
 from serfmp.text.digests import short_digest
 from serfmp.text.plurals import counted
 
+_SECRET_FILES: Final = ("keyring_file", *(f"{key}_file" for key in PURPOSES))
 
-def diagnose_host(settings: Mapping[str, Any] | None) -> list[Finding]:
+
+def diagnose_host(settings: Mapping[str, Any] | None, stats: Mapping[str, str] | None = None) -> list[Finding]:
     """Check this host's clock, limits, directories, certificates and handler programs, and return the findings.
 
-    `settings` is the agent's configuration, or None if unknown.
+    `settings` is the agent's configuration, or None if unknown. `stats` are its statistics, if it runs here.
     """
     runtime_dir = (settings or {}).get("runtime_dir") or ""
     findings = [diagnose_clock(), diagnose_open_files(), diagnose_udp_buffer(), diagnose_runtime_dir(runtime_dir)]
@@ -37,17 +40,18 @@ def diagnose_host(settings: Mapping[str, Any] | None) -> list[Finding]:
     return [
         *findings,
         *diagnose_state_dir(settings.get("state_dir") or ""),
-        *diagnose_certificates(settings),
+        *diagnose_certificates(settings, stats),
+        *diagnose_secret_files(settings),
         *diagnose_handlers(settings),
     ]
 
 
-def diagnose_certificates(settings: Mapping[str, Any]) -> list[Finding]:
-    """Check whether the RPC server's certificate is valid. Return [] if none is configured."""
+def diagnose_certificates(settings: Mapping[str, Any], stats: Mapping[str, str] | None = None) -> list[Finding]:
+    """Check that the RPC server's certificates are valid, and that the agent has loaded them. Return [] without TLS."""
     cert, key, ca = (settings.get(f"rpc_tls_{name}") or "" for name in ("cert", "key", "ca"))
     if not cert:
         return []
-    from serfmp.config.certificates import days_left, read_certificates
+    from serfmp.config.certificates import days_left, read_certificates, summarize_files, warn_of_issuers
 
     found = partial(Finding, "rpc-tls", f"read the RPC server certificate '{cert}'")
     hidden = [path for path in (cert, key, ca) if path and not os.access(path, os.R_OK)]
@@ -61,14 +65,43 @@ def diagnose_certificates(settings: Mapping[str, Any]) -> list[Finding]:
                 found(Status.ERROR, "it has expired, so TLS clients cannot connect", "renew it, and reload the agent")
             ]
         seen = f"valid for {counted(days, 'more day')}"
+        readable_ca = "" if ca in hidden else ca
         if hidden:
             seen += f"; '{hidden[0]}' was not checked, because this user cannot read it"
+            warn_of_issuers(cert, readable_ca, warnings.append)
         else:
             read_certificates(cert, key, ca, warnings.append)
+        served = stats or {}  # agents up to 0.10.0 do not say what they serve
+        changed = {name for name, now in summarize_files(cert, readable_ca).items() if served.get(name, now) != now}
+        if "rpc_certificate_digest" in changed:
+            loaded = f"the agent still serves {served['rpc_certificate']} from an earlier version of the file"
+            warnings.append(f"{loaded}: reload it")
+        elif "rpc_client_ca_digest" in changed and readable_ca:
+            warnings.append(f"the agent still uses an earlier version of '{ca}': reload it")
     except UserError as error:
         return [found(Status.ERROR, str(error), "the agent cannot serve TLS clients or reload with this certificate")]
     advice = "; ".join(text.removeprefix("==> Warning: ") for text in warnings)
     return [found(Status.WARNING if warnings else Status.OK, seen, advice)]
+
+
+def diagnose_secret_files(settings: Mapping[str, Any]) -> Iterator[Finding]:
+    """Warn about each keyring or token file that every user of this host can read."""
+    for key in _SECRET_FILES:
+        if files.HAS_OWNERS and (name := settings.get(key)) and _is_exposed(name):
+            advice = f"make sure that the agent's user or group owns it, run chmod o= '{name}', and replace the secret"
+            tried = f"checked who can read {key}"
+            yield Finding("secret files", tried, Status.WARNING, f"every local user can read '{name}'", advice)
+
+
+def _is_exposed(name: str) -> bool:
+    """Return whether all users can read a file, and it is not a container's mounted secret, which is always so."""
+    path = Path(os.path.realpath(name))
+    try:
+        is_mounted = is_in_pod() or path.is_relative_to("/run/secrets") or os.path.ismount(path)
+        is_reachable = all(parent.stat().st_mode & stat.S_IXOTH for parent in path.parents)
+        return is_reachable and bool(path.stat().st_mode & stat.S_IROTH) and not is_mounted
+    except OSError:  # then this user cannot read it
+        return False
 
 
 def diagnose_clock() -> Finding:

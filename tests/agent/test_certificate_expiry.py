@@ -1,5 +1,6 @@
 """An agent whose RPC certificate expires says so, and stays in its cluster."""
 
+import json
 import re
 import signal
 import time
@@ -41,3 +42,33 @@ def test_an_agent_starts_with_an_expired_certificate_but_does_not_reload_it(laun
     agent.signal(signal.SIGHUP)
     agent.wait_log("[WARN] agent.ipc: The RPC certificate (rpc_tls_cert) expires in 13 days", DEADLINE_S)
     assert read_hours_left() == 14 * 24
+
+
+def test_the_doctor_notices_renewed_files_and_a_reload_keeps_the_client_ca(launch, tmp_path, capsys):
+    authority, clients = Authority(tmp_path / "tls"), Authority(tmp_path / "tls", "clients")
+    cert, key = authority.issue("agent", ends=timedelta(hours=-1))
+    settings, control = tmp_path / "ca.toml", tmp_path / "c"
+    settings.write_text(f'rpc_tls_ca = "{clients.ca}"')
+    flags = [f"-rpc-tls-cert={cert}", f"-rpc-tls-key={key}", f"-config-file={settings}", f"-control-socket={control}"]
+    agent = launch.serfmp("one", extra=flags, wait=False)
+    agent.wait_log("The RPC certificate (rpc_tls_cert) expired on", DEADLINE_S)
+
+    def run(*words):
+        code = main([*words, f"-rpc-addr=unix://{control}"])
+        return code, capsys.readouterr().out
+
+    def diagnose():
+        (found,) = (
+            one for one in json.loads(run("doctor", "-format=json")[1])["findings"] if one["check"] == "rpc-tls"
+        )
+        return f"{found['status']}: {found['advice']}"
+
+    authority.issue("agent")
+    assert diagnose().startswith("warning: the agent still serves 'CN=agent'")
+    assert run("reload")[0] == 0
+    assert diagnose() == "ok: "
+    Authority(tmp_path / "tls", "clients")
+    assert diagnose().startswith(f"warning: the agent still uses an earlier version of '{clients.ca}'")
+    settings.write_text("# empty")
+    code, output = run("reload")
+    assert (code, "rpc_tls_ca was removed" in output) == (1, True)

@@ -33,19 +33,29 @@ _SIGNS = x509.KeyUsage(
 
 
 class Authority:
-    """Signs certificates. `ca` is the path of its own certificate. All files are in one directory."""
+    """Signs certificates. `ca` is the path of its own certificate. All files are in one directory.
 
-    def __init__(self, directory: Path, name: str = "authority") -> None:
+    With a `parent`, it is an intermediate CA. `ends` is relative to the present time.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        name: str = "authority",
+        parent: Authority | None = None,
+        ends: timedelta = timedelta(days=30),
+    ) -> None:
         self._directory = directory
         directory.mkdir(parents=True, exist_ok=True)
         self._name = name
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-        own = self._builder(self._subject, self._key, timedelta(days=-1), timedelta(days=30)).add_extension(
+        signer = parent or self
+        own = signer._builder(self._subject, self._key, timedelta(days=-1), ends).add_extension(
             x509.BasicConstraints(ca=True, path_length=None), critical=True
         )
         own = own.add_extension(_SIGNS, critical=True)
-        self.ca = self._write(f"{name}.ca.pem", own.sign(self._key, hashes.SHA256()).public_bytes(Encoding.PEM))
+        self.ca = self._write(f"{name}.ca.pem", own.sign(signer._key, hashes.SHA256()).public_bytes(Encoding.PEM))
 
     def issue(
         self,
