@@ -84,7 +84,7 @@ def test_a_traceback_of_a_client_has_no_token_that_was_given_as_a_path():
 
 
 @pytest.mark.parametrize(
-    "seed", ["provider=a password={}", 'provider=a password="b {}"', "provder=a password={}", "exce:a --token {}"]
+    "seed", ["provider=a password={}", 'provider=a password="b {}"', "prowider=a password={}", "exce:a --token {}"]
 )
 def test_a_mistyped_seed_loses_its_credentials(run, seed):
     seed = seed.format(WORD)
