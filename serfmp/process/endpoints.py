@@ -11,7 +11,6 @@ from typing import Final
 
 import zmq
 
-from serfmp.process.resources import EXIT_SHORTAGE
 from serfmp.system.children import exit_on_abort
 
 MESSAGE_LIMIT: Final = 48 * 1024 * 1024
@@ -41,7 +40,7 @@ def make_context() -> zmq.Context[zmq.Socket[bytes]]:
     try:
         with Path(os.devnull).open("wb") as null:
             os.dup2(null.fileno(), 2)
-        with exit_on_abort(EXIT_SHORTAGE):
+        with exit_on_abort():
             context.socket(zmq.PAIR).close()  # the first socket starts the threads
     finally:
         os.dup2(stderr, 2)

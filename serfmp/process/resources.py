@@ -24,8 +24,11 @@ MAPPED_SIZE: Final = 256 * 1024
 PROCESS_LIMITS: Final = "ulimit -u, TasksMax= or pids.max"
 """The settings that limit processes and threads for a user, a systemd service and a container."""
 
-EXIT_SHORTAGE: Final = 75
-"""Exit code when a thread cannot be created (EX_TEMPFAIL). The restarted process may reuse its saved state."""
+EXIT_SHORTAGE: Final = 6
+"""Exit code when a thread cannot be created. The restarted process may reuse its saved state.
+
+It must be the number of SIGABRT, because `exit_on_abort` can exit with no other code.
+"""
 
 _ADVICE: Final = {
     errno.EMFILE: "; raise the limit (ulimit -n)",

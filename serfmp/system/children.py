@@ -110,8 +110,8 @@ def start_interpreter(module: str, argument: int, descriptors: Collection[int]) 
 
 
 @contextmanager
-def exit_on_abort(code: int) -> Iterator[None]:
-    """Within this block, make a C library's `abort()` exit the process with `code`, where supported."""
+def exit_on_abort() -> Iterator[None]:
+    """Within this block, make a C library's `abort()` exit with the number of SIGABRT as its code, where supported."""
     old_action = libc.buffer(_SIGACTION_SIZE)
     if sys.platform == "win32" or libc.call("sigaction", signal.SIGABRT, None, old_action) != 0:
         yield
@@ -119,9 +119,10 @@ def exit_on_abort(code: int) -> Iterator[None]:
     import ctypes
 
     # A handler of the module `signal` would run too late: `abort()` does not return to the interpreter.
-    on_abort = ctypes.CFUNCTYPE(None, ctypes.c_int)(lambda _number: os._exit(code))
+    # A ctypes callback is unsafe after a fork. Under MemoryDenyWriteExecute=, libffi allocates callbacks from shared
+    # memory, which Python 3.14 maps during `import ctypes`, and the forked processes would corrupt each other's heap.
     try:
-        libc.call("signal", signal.SIGABRT, on_abort)
+        libc.call("signal", signal.SIGABRT, ctypes.CDLL(None)["_exit"])
         yield
     finally:
         libc.call("sigaction", signal.SIGABRT, old_action, None)

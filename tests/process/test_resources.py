@@ -5,13 +5,14 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from serfmp.process.resources import describe_shortage
+from serfmp.process.resources import EXIT_SHORTAGE, describe_shortage
 
 ROOT = Path(__file__).parent.parent.parent
 BLOCKS, SIZE = 20_000, 2_000
@@ -52,3 +53,10 @@ def test_a_shortage_is_described_with_the_limits_that_can_cause_it(number: int, 
     assert text.startswith(os.strerror(number).lower())
     assert ("raise the limit" in text) == bool(limits)
     assert all(limit in text for limit in limits)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("statement", "code"), [("os.abort()", EXIT_SHORTAGE), ("pass", -signal.SIGABRT)])
+def test_an_abort_counts_as_a_shortage_only_within_the_block(tmp_path: Path, statement: str, code: int) -> None:
+    program = f"import os\nfrom serfmp.system import children\nwith children.exit_on_abort(): {statement}\nos.abort()"
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=False, timeout=60).returncode == code
