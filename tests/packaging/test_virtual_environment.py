@@ -1,0 +1,83 @@
+"""The manual's virtual environment under our unit, on the Python of the tests. `newest-python` runs it on another."""
+
+import importlib.metadata
+import re
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+from tests.harness import eventually
+from tests.harness.hosts import Host, hosts
+from tests.packaging.pages import find_block
+from tests.pages import ROOT
+
+DEADLINE_S = 60.0
+RESTARTS = 20
+
+# Forked processes that start concurrently are what corrupts memory that they share by mistake.
+SETTINGS = """
+workers = 8
+dns_addr = "127.0.0.1:8600"
+event_handlers = ["query:script=echo from a script"]
+handlers = ["/etc/serfmp/ops.py"]
+"""
+
+MODULE = """
+import sys
+from serfmp.handlers import query
+
+@query("python")
+def version(_query):
+    return sys.version
+"""
+
+pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.release, pytest.mark.timeout(900)]
+
+
+def copy_files(host: Host, source: Path | str, names: Iterable[str], directory: str) -> None:
+    listed = "\n".join(names).encode()
+    archive = subprocess.check_output(["tar", "--create", "--directory", source, "--files-from=-"], input=listed)
+    host.write("/root/files.tar", archive)
+    host.run(f"mkdir -p {directory}; tar --extract --file=files.tar --directory={directory}; rm files.tar")
+
+
+def install_as_documented(host: Host) -> None:
+    """Follow the recipe. The host reaches no index, so it gets the libraries of the tests instead of running pip."""
+    python = Path(sys.executable).resolve()
+    if sys.base_prefix != "/usr":  # the host has an empty /tmp, and the service cannot enter /root
+        copy_files(host, sys.base_prefix, ["bin", "lib"], "/opt/python")
+        python = "/opt/python" / python.relative_to(Path(sys.base_prefix).resolve())
+    host.run(f"{python} -m venv --without-pip /opt/serfmp")
+    libraries = host.run("echo /opt/serfmp/lib/python3*/site-packages").split()[0]
+    locked = re.findall(r"^([\w-]+)==", (ROOT / "requirements.lock").read_text(), re.MULTILINE)
+    files = [file for name in locked for file in importlib.metadata.files(name) if file.locate().exists()]
+    copy_files(host, sysconfig.get_path("platlib"), [str(file) for file in files if ".." not in file.parts], libraries)
+    copy_files(host, ROOT, ["serfmp"], libraries)
+    copy_files(host, ROOT, ["packaging"], "/root")
+    host.run(f"/opt/serfmp/bin/python -m compileall -q {libraries}; chmod -R a+rX /opt/serfmp")
+    command = (ROOT / "packaging/debian/serfmp").read_text().replace("/usr/lib/", "/opt/")
+    host.write("/opt/serfmp/bin/serfmp", command, 0o755)
+    recipe = find_block("getting-started/install.md", "umask 022").splitlines()
+    host.run("\n".join(line for line in recipe if not line.startswith(("PYTHON=", "$PYTHON", "/opt/serfmp/bin/pip"))))
+
+
+def responds(host: Host, query: str, text: str) -> bool:
+    return text in host.attempt(f"serfmp query -timeout=20s {query}").stdout
+
+
+def test_every_start_under_the_unit_succeeds_and_runs_handlers() -> None:
+    with hosts("web1") as (host,):
+        install_as_documented(host)
+        host.write("/etc/serfmp/agent.toml", SETTINGS)
+        host.write("/etc/serfmp/ops.py", MODULE)
+        for _ in range(1 + RESTARTS):
+            assert host.attempt("systemctl restart serfmp").returncode == 0, host.journal("serfmp")
+            eventually(lambda: responds(host, "script", "from a script"), DEADLINE_S, "the script responds")
+            eventually(lambda: responds(host, "python", sys.version), DEADLINE_S, "the Python handler responds")
+        properties = host.run("systemctl show serfmp --property=MemoryDenyWriteExecute,NRestarts").split()
+        assert sorted(properties) == ["MemoryDenyWriteExecute=yes", "NRestarts=0"]
+        assert re.findall(r".*(?:SIGABRT|SIGSEGV|starting generation).*", host.journal("serfmp")) == []
