@@ -124,15 +124,20 @@ def maintainer() -> str:
     return MAINTAINER
 
 
-def add_environment(tree: Path) -> None:
-    """Create the virtual environment with the locked libraries."""
+def add_libraries(tree: Path, *platforms: str) -> None:
+    """Install the locked libraries. `platforms` are pip's `--platform` options, for other hosts than this one."""
     options = ["--quiet", "--no-input", "--disable-pip-version-check", "--root-user-action=ignore", "--no-compile"]
     locked = ["--no-deps", "--only-binary=:all:", "--require-hashes", f"--requirement={ROOT / 'requirements.lock'}"]
-    run(sys.executable, "-m", "pip", "install", *options, *locked, f"--target={tree / LIBRARIES}")
+    run(sys.executable, "-m", "pip", "install", *options, *locked, *platforms, f"--target={tree / LIBRARIES}")
     # The libraries' own commands, and the lists with their hashes, contain the path of this build.
     shutil.rmtree(tree / LIBRARIES / "bin", ignore_errors=True)
     for record in (tree / LIBRARIES).glob("*.dist-info/RECORD"):
         record.unlink()
+
+
+def add_environment(tree: Path) -> None:
+    """Create the virtual environment with the locked libraries."""
+    add_libraries(tree)
     # Python handlers can import Debian's python3-* packages. Our libraries come first in the path.
     write(tree / ENVIRONMENT / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = true\n")
     (tree / ENVIRONMENT / "bin").mkdir()
@@ -212,7 +217,7 @@ def system_libraries(tree: Path) -> str:
     return f"libc6 (>= 2.{glibc}), libgcc-s1, libstdc++6"
 
 
-def add_control(tree: Path, version: str, architecture: str) -> None:
+def add_control(tree: Path, version: str, architecture: str, *dependencies: str) -> None:
     """Write the description of the package, and the checksums for `dpkg --verify`."""
     files = [path for path in list_files(tree) if path.parent != tree / "DEBIAN"]
     sums = [f"{hashlib.md5(path.read_bytes()).hexdigest()}  {path.relative_to(tree)}\n" for path in files]  # noqa: S324
@@ -222,8 +227,7 @@ def add_control(tree: Path, version: str, architecture: str) -> None:
         architecture=architecture,
         maintainer=maintainer(),
         size_kib=sum(path.stat().st_size // 1024 + 1 for path in files),
-        python=PYTHON,
-        libraries=system_libraries(tree),
+        dependencies=", ".join([*dependencies, system_libraries(tree)]),
     )
     write(tree / "DEBIAN/control", control)
 
@@ -235,6 +239,12 @@ def set_modes_and_times(tree: Path, time: int) -> None:
             is_program = path.stat().st_mode & 0o100 and not path.is_relative_to(tree / LIBRARIES)
             path.chmod(0o755 if path.is_dir() or is_program else 0o644)
         os.utime(path, (time, time), follow_symlinks=False)
+
+
+def pack(tree: Path, package: Path) -> None:
+    """Write the package file."""
+    # gzip, because busy hosts unpack it several times faster than xz.
+    run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", tree, package)
 
 
 def build(output: Path, version: str) -> Path:
@@ -258,10 +268,9 @@ def build(output: Path, version: str) -> Path:
         add_help(tree, time)
         add_copyright(tree)
         add_changelog(tree, version, time)
-        add_control(tree, version, architecture)
+        add_control(tree, version, architecture, PYTHON)
         set_modes_and_times(tree, time)
-        # gzip, because busy hosts unpack it several times faster than xz.
-        run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", tree, package)
+        pack(tree, package)
     return package
 
 
