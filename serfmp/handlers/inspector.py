@@ -105,7 +105,7 @@ def _describe(error: BaseException, module: str) -> str:
         places.append(f"{error.filename}:{error.lineno}")
         text = error.msg
     elif isinstance(error, ModuleNotFoundError):
-        text += f"; install it for {sys.executable}, or set the module's 'interpreter' or 'path'"
+        text += f"; set the module's 'interpreter' or 'path', or install it for {sys.executable}"
     elif isinstance(error, ImportError) and "relative import" in text:
         text += (
             "; specify a module inside a package as 'package.module', and set 'path' to the package's parent directory"
