@@ -8,8 +8,11 @@ without a route out joins the hosts, which know each other by name.
         web1.copy(package, "/root/serfmp.deb")
         web1.run("apt-get install -y ./serfmp.deb")
 
+With `releases={"web2": "debian11"}`, a host has the root file system of a release in `roots.py` instead.
+
 For trials by hand, `python -m tests.harness.hosts DIRECTORY web1 web2` runs hosts until it is ended. Meanwhile
-`DIRECTORY/web1` is a shell on that host, and `DIRECTORY/web1 -c COMMAND` runs a command there.
+`DIRECTORY/web1` is a shell on that host, and `DIRECTORY/web1 -c COMMAND` runs a command there. `web2=debian11`
+selects a release.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
@@ -29,6 +32,7 @@ import psutil
 import pytest
 
 from tests.harness.programs import has_root, require
+from tests.harness.roots import find_root
 from tests.harness.routed_hosts import in_network_of
 from tests.harness.waiting import eventually, let_pass
 
@@ -65,15 +69,16 @@ find "$1" -depth -type d -delete
 
 
 @contextmanager
-def hosts(*names: str) -> Iterator[list[Host]]:
+def hosts(*names: str, releases: Mapping[str, str] | None = None) -> Iterator[list[Host]]:
     """Boot a host for each name, with the addresses 10.0.0.1, 10.0.0.2 and so on. They end with the block."""
     require("ip", "systemd-analyze")
     if not has_root():
         pytest.skip("hosts with systemd need root")
     addresses = {name: FIRST_ADDRESS + index for index, name in enumerate(names)}
+    roots = {name: find_root(release) for name, release in (releases or {}).items()}
     with ExitStack() as stack:
         switch = Switch(stack, addresses)
-        booted = [Host(switch, name) for name in names]
+        booted = [Host(switch, name, roots.get(name, Path("/"))) for name in names]
         for host in booted:
             host.power_on()
         for host in booted:
@@ -118,9 +123,10 @@ class Switch:
 class Host:
     """One host. Its commands run as root in /root."""
 
-    def __init__(self, switch: Switch, name: str) -> None:
+    def __init__(self, switch: Switch, name: str, root: Path = Path("/")) -> None:
         self.switch = switch
         self.name = name
+        self._root = root
         self.address = str(switch.addresses[name])
         self._link = f"to-{self.address}"
         self._cgroup = switch.cgroup / name
@@ -221,7 +227,7 @@ class Host:
             # Only systemd itself may be in the cgroup that becomes the root of its namespace.
             *_in_cgroup(self._cgroup),
             *("unshare", "--cgroup", "bash", "-c", BOOT.read_text(), BOOT.name),
-            *(f"/run/disks/{self.name}", self.name, DROPPED_CAPABILITIES),
+            *(f"/run/disks/{self.name}", self.name, DROPPED_CAPABILITIES, str(self._root)),
         ]
         lines = ["127.0.0.1 localhost", *(f"{address} {name}" for name, address in self.switch.addresses.items())]
         environment = ENVIRONMENT | {"HOSTS": "\n".join(lines)}
@@ -266,10 +272,11 @@ def _own_cgroup() -> Path:
     return Path(mounts[0], own)
 
 
-def _serve(directory: Path, names: list[str]) -> None:
+def _serve(directory: Path, arguments: list[str]) -> None:
     """Run hosts with a shell for each in `directory`, and boot those again that go down."""
     directory.mkdir(parents=True, exist_ok=True)
-    with hosts(*names) as booted:
+    releases = dict(argument.split("=") for argument in arguments if "=" in argument)
+    with hosts(*(argument.partition("=")[0] for argument in arguments), releases=releases) as booted:
         while True:
             for host in booted:
                 if host.is_off:

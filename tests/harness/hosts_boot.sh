@@ -1,13 +1,14 @@
 #!/bin/bash
-# Becomes the systemd of a host of hosts.py: hosts_boot.sh DISK NAME DROPPED_CAPABILITIES
+# Becomes the systemd of a host of hosts.py: hosts_boot.sh DISK NAME DROPPED_CAPABILITIES ROOT
 # It must be the first process of new namespaces. The host writes to DISK, which is in memory, and nowhere else.
 set -eu
-disk=$1 name=$2 dropped=$3
+set +h # ROOT may have its programs in other directories than this machine
+disk=$1 name=$2 dropped=$3 root=$4
 [ $$ = 1 ]
 
 is_new=$([ -d "$disk/changes" ] || echo yes)
 mkdir -p "$disk"/{changes,work,root}
-mount -t overlay overlay -o "lowerdir=/,upperdir=$disk/changes,workdir=$disk/work" "$disk/root"
+mount -t overlay overlay -o "lowerdir=$root,upperdir=$disk/changes,workdir=$disk/work" "$disk/root"
 cd "$disk/root"
 
 for directory in run dev; do mount -t tmpfs -o mode=755 tmpfs $directory; done
