@@ -28,8 +28,7 @@ def build(checkout: Path, version: str) -> dict[str, Path]:
     """Build a checkout as this version of serfmp. Return the paths by their suffix: deb, rpm and tar.gz."""
     source = checkout / "serfmp/__init__.py"
     source.write_text(source.read_text().replace(f'"{__version__}"', f'"{version}"'))
-    command = ["nice", "-n", "10", checkout / "scripts/build-bundle"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run([checkout / "scripts/build-bundle"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return {line.rpartition("-linux-x86_64.")[2]: Path(line) for line in done.stdout.splitlines()}
 
