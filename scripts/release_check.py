@@ -38,12 +38,12 @@ PROGRAM: Final = ("serfmp", "packaging", "scripts", "pyproject.toml", "requireme
 """What comes from the checkout."""
 
 MAIN_TESTS: Final = (
-    "tests/test_guides.py",
-    "tests/test_readme.py",
-    "tests/test_documentation.py",
+    "tests/manual/test_guides.py",
+    "tests/manual/test_readme.py",
+    "tests/manual/test_documentation.py",
     "tests/rollout/test_page.py",
     "tests/examples/test_readmes.py",
-    "tests/test_wireguard.py",
+    "tests/manual/test_wireguard.py",
     "tests/packaging/test_service.py::test_a_handler_deploys_and_reloads_nginx_without_root_as_documented",
     "tests/packaging/test_service.py::test_a_task_accepts_only_the_newest_signed_release_as_documented",
     "tests/discovery/consul/test_clients.py::test_nomad_works_as_the_guide_says",
@@ -70,7 +70,7 @@ FURTHER_TESTS: Final = (
     "tests/packaging/test_patching.py",
     "tests/packaging/test_ansible.py",
     "tests/cli/init/test_hosts.py",
-    "tests/test_tutorial.py",
+    "tests/manual/test_tutorial.py",
     "tests/containers/test_image.py",
     "tests/containers/test_podman.py",
     "tests/examples/test_load_balancer.py",
@@ -128,6 +128,11 @@ def correct(version: str, directory: Path) -> None:
             print(f"Corrected in {entry['file']}: {entry['reason']}", flush=True)
 
 
+def locate(directory: Path, test: str) -> str:
+    """Return a test's name in the release in this directory. Up to 0.10.0, the manual's tests had no folder."""
+    return test if (directory / "tests/manual").exists() else test.replace("tests/manual/", "tests/")
+
+
 def has_test(directory: Path, test: str) -> bool:
     """Return whether the release in this directory has a test, which is `FILE` or `FILE::FUNCTION`."""
     file, _, function = test.partition("::")
@@ -149,8 +154,10 @@ def main() -> int:
         directory.chmod(0o755)  # some tests run the program as another user
         assemble(given.release, directory)
         correct(given.release, directory)
-        tests = [test for test in FURTHER_TESTS * given.all + MAIN_TESTS + EXIT_CODE_TESTS if has_test(directory, test)]
-        if given.release == [*RELEASES][-1] and (unknown := set(MAIN_TESTS + EXIT_CODE_TESTS) - set(tests)):
+        further = [locate(directory, test) for test in FURTHER_TESTS * given.all]
+        needed = [locate(directory, test) for test in MAIN_TESTS + EXIT_CODE_TESTS]
+        tests = [test for test in further + needed if has_test(directory, test)]
+        if given.release == [*RELEASES][-1] and (unknown := set(needed) - set(tests)):
             sys.exit(f"{given.release} lacks these tests, so correct their names: {', '.join(sorted(unknown))}")
         command = [sys.executable, "-m", "pytest", "-q", "-n", "6", "-p", "release_imports"]
         command += ["--dist", "loadgroup"]  # deals the first, slowest tests to different workers

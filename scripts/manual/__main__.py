@@ -14,7 +14,7 @@ import tarfile
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tests.pages import PAGES, ROOT, list_headings, read_prose
+from tests.manual.pages import PAGES, ROOT, list_headings, read_prose
 
 BUILD: Final = ROOT / "build/manual"
 SOURCE: Final = BUILD / "source"

@@ -1,4 +1,4 @@
-"""`/ready` when a cluster starts. `tests/test_stale_views.py` has it for each state of a single agent."""
+"""`/ready` when a cluster starts. `tests/manual/test_stale_views.py` has it for each state of a single agent."""
 
 import pytest
 from msgspec.structs import replace

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from serfmp.client import Client
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.smoke]
 

@@ -11,7 +11,7 @@ import pytest
 
 from serfmp import __version__
 from tests.harness.programs import require
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 
 @pytest.fixture(scope="session")

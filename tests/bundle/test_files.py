@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 LOCK = "packaging/bundle/x86_64.lock"
 

@@ -17,7 +17,7 @@ from tests.harness import eventually
 from tests.harness.certificates import Authority
 from tests.harness.debian import debian_package
 from tests.harness.hosts import GATEWAY, Host, hosts
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 DEADLINE_S = 60.0
 PAGE = (ROOT / "docs/getting-started/install.md").read_text()

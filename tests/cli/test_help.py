@@ -12,7 +12,7 @@ from serfmp.cli.catalog import COMMANDS, load_command
 from serfmp.cli.commands.help import HELP_WIDTH
 from serfmp.cli.main import main
 from tests.harness.commands import SERFMP
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 
 def printed(capsys: pytest.CaptureFixture[str], *words: str, code: int = 0) -> str:

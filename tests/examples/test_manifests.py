@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from tests.harness.commands import SERFMP
+from tests.manual.pages import ROOT
 from tests.packaging.pages import find_block
-from tests.pages import ROOT
 
 EXAMPLE = ROOT / "examples/kubernetes"
 BLOCKS = dict(re.findall(r"(?ms)^```(yaml|toml)\n(.*?)^```", (EXAMPLE / "README.md").read_text()))

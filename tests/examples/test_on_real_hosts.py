@@ -15,11 +15,11 @@ from serfmp.handlers import testing
 from tests.harness.debian import debian_package
 from tests.harness.hosts import Host, hosts
 from tests.harness.programs import require
+from tests.harness.terminal import Terminal
+from tests.harness.tutorial import Reader, await_pages, printing_logs_of_a_failure, read_sections
 from tests.harness.visitors import sending
 from tests.harness.waiting import eventually
-from tests.pages import ROOT
-from tests.terminal import Terminal
-from tests.test_tutorial import Reader, await_pages, printing_logs_of_a_failure, read_sections
+from tests.manual.pages import ROOT
 
 TITLE = "On real hosts"
 PAGES = {

@@ -17,7 +17,7 @@ import psycopg
 import pytest
 
 from tests.harness import eventually
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 pytestmark = pytest.mark.integration
 

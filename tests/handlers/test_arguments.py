@@ -12,7 +12,7 @@ import pytest
 
 from serfmp.errors import UserError
 from serfmp.handlers import Instance, member_join, service_change, testing
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 CONTEXT = {"tags": {"role": "web"}, "client": "the client"}
 ONE, TWO = Instance("one", "127.0.0.1", 80), Instance("two", "127.0.0.2", 80)

@@ -3,7 +3,7 @@
 import re
 import textwrap
 
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 
 def find_block(page: str, start: str) -> str:

@@ -14,8 +14,8 @@ from tests.harness.commands import SERFMP
 from tests.harness.debian import debian_package, install_from_debian
 from tests.harness.hosts import hosts
 from tests.harness.programs import require
+from tests.manual.pages import ROOT
 from tests.packaging.pages import find_block
-from tests.pages import ROOT
 
 PAGE = "guides/ansible.md"
 

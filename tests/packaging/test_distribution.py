@@ -17,7 +17,7 @@ from typing import Final
 
 import pytest
 
-from tests.demo import get, run_demo, run_instructions
+from tests.harness.demo import get, run_demo, run_instructions
 
 pytestmark = pytest.mark.integration
 

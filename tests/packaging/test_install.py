@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from serfmp import __version__
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 WAYS = re.findall(
     r"^\| (.+?) \| `(.+)` \| `(.+)` \| `(.+)` \|$", (ROOT / "docs/getting-started/install.md").read_text(), re.MULTILINE

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from tests.harness.systems import LIMIT_S, POSIX
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 JOB = plistlib.loads((ROOT / "packaging/launchd/serfmp.plist").read_bytes())
 

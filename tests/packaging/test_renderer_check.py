@@ -11,10 +11,10 @@ from tests.harness.browser import DEADLINE_MS, PROGRAM, Tab, start_browser
 from tests.harness.debian import debian_package
 from tests.harness.hosts import hosts
 from tests.harness.programs import require
+from tests.harness.tutorial import Reader
 from tests.harness.waiting import eventually
+from tests.manual.pages import ROOT
 from tests.packaging.pages import find_block
-from tests.pages import ROOT
-from tests.test_tutorial import Reader
 
 pytestmark = [pytest.mark.integration, pytest.mark.release, pytest.mark.root, pytest.mark.linux]
 

@@ -12,8 +12,8 @@ import pytest
 
 from tests.harness import eventually
 from tests.harness.hosts import Host, hosts
+from tests.manual.pages import ROOT
 from tests.packaging.pages import find_block
-from tests.pages import ROOT
 
 DEADLINE_S = 60.0
 RESTARTS = 20

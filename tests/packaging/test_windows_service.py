@@ -7,7 +7,7 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from tests.harness.systems import LIMIT_S
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.harness.programs import require
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.release]
 

@@ -20,10 +20,10 @@ from tests.harness.debian import debian_package, install_package, released_packa
 from tests.harness.hosts import hosts
 from tests.harness.machine import DEADLINE_S, MEMORY_MIB, machine
 from tests.harness.programs import require
+from tests.harness.tutorial import READING, read_sections
 from tests.harness.waiting import eventually
+from tests.manual.pages import ROOT
 from tests.packaging.pages import find_block
-from tests.pages import ROOT
-from tests.test_tutorial import READING, read_sections
 
 pytestmark = [
     pytest.mark.real_kernel,

@@ -9,7 +9,7 @@ import pytest
 from tests.harness import eventually
 from tests.harness.commands import LIMIT_S, run_command
 from tests.harness.rollouts import Fleet
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 

@@ -11,8 +11,8 @@ import pytest
 from tests.harness import eventually
 from tests.harness.debian import debian_package
 from tests.harness.hosts import Host, hosts
-from tests.pages import ROOT
-from tests.test_documentation import list_blocks
+from tests.manual.pages import ROOT
+from tests.manual.test_documentation import list_blocks
 
 pytestmark = pytest.mark.integration
 

@@ -17,7 +17,7 @@ from serfmp.process.packing import pack, unpack
 from serfmp.process.state_files import read_state, write_state
 from tests.harness import eventually
 from tests.harness.commands import run_command
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 
 def changed(key, value=b"x"):

@@ -1,11 +1,14 @@
-"""The pages of the documentation, and their headings."""
+"""The pages of the documentation, and their headings.
+
+This is not in the harness, because `scripts/build-manual` imports it without serfmp's libraries.
+"""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PAGES = sorted(
     [
         *ROOT.glob("*.md"),
@@ -13,20 +16,20 @@ PAGES = sorted(
     ]
 )
 WALKS = ("docs/getting-started/quick-start.md", "docs/reference/discovery.md")
-"""Pages whose commands `tests/test_readme.py` runs from top to bottom."""
+"""Pages whose commands `tests/manual/test_readme.py` runs from top to bottom."""
 CHECKOUT_GUIDES = ("events", "safe-scripts", "slow-handlers", "monitor")
-"""Guides that `tests/test_checkout_guides.py` runs without root."""
+"""Guides that `tests/manual/test_checkout_guides.py` runs without root."""
 HOST_GUIDES = (
     *("services", "safe-scripts", "slow-handlers", "monitor", "python-handlers", "values", "registration"),
     *("web-ui", "nginx", "render", "backup", "autoscaling", "from-consul", "busy-hosts", "tokens"),
 )
-"""Guides that `tests/test_guides.py` runs on a host with the package, in this order."""
+"""Guides that `tests/manual/test_guides.py` runs on a host with the package, in this order."""
 TUTORIAL = "docs/getting-started/tutorial.md"
-"""The page whose commands `tests/test_tutorial.py` runs on hosts with systemd."""
+"""The page whose commands `tests/manual/test_tutorial.py` runs on hosts with systemd."""
 CI = "docs/guides/ci.md"
-"""The page whose commands `tests/test_ci_guide.py` runs on the tutorial's hosts."""
+"""The page whose commands `tests/manual/test_ci_guide.py` runs on the tutorial's hosts."""
 WIREGUARD = "docs/guides/wireguard.md"
-"""The page whose commands `tests/test_wireguard.py` runs on hosts behind NAT."""
+"""The page whose commands `tests/manual/test_wireguard.py` runs on hosts behind NAT."""
 _FENCED = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 
 

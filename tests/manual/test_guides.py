@@ -9,8 +9,8 @@ import pytest
 from tests.harness.debian import debian_package
 from tests.harness.hosts import hosts
 from tests.harness.programs import require
-from tests.pages import CHECKOUT_GUIDES, HOST_GUIDES, ROOT
-from tests.terminal import Terminal
+from tests.harness.terminal import Terminal
+from tests.manual.pages import CHECKOUT_GUIDES, HOST_GUIDES, ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.linux]
 

@@ -18,7 +18,7 @@ from serfmp.model.events import EventKind
 from serfmp.model.rpc_commands import COMMANDS
 from serfmp.model.values import NEEDS_ORCHESTRATION
 from tests.harness.agents import ROOT
-from tests.test_imports import FEATURES, MODULES, is_within
+from tests.project.test_imports import FEATURES, MODULES, is_within
 
 HIDING = f"import sys; sys.modules.update(dict.fromkeys({sorted(FEATURES)}))\n"
 """After this, importing a module of a feature raises `ImportError`."""

@@ -1,4 +1,4 @@
-"""The names that programs rely on. After a release, `python -m tests.public_names` records them."""
+"""The names that programs rely on. After a release, `python -m tests.harness.public_names` records them."""
 
 import importlib
 import inspect
@@ -10,7 +10,7 @@ from serfmp.cli.catalog import COMMANDS, load_command
 from serfmp.config.settings import SETTINGS
 from serfmp.model import rpc_commands
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 RECORD = ROOT / "tests/data/public-names.json"
 MODULES = ("serfmp.client", "serfmp.handlers", "serfmp.handlers.testing", "serfmp.testing")
 

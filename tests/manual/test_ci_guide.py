@@ -12,10 +12,7 @@ import pytest
 from tests.harness.debian import debian_package
 from tests.harness.hosts import hosts
 from tests.harness.programs import require
-from tests.harness.visitors import sending
-from tests.harness.waiting import eventually
-from tests.pages import CI, ROOT
-from tests.test_tutorial import (
+from tests.harness.tutorial import (
     DEADLINE_S,
     Reader,
     await_pages,
@@ -23,6 +20,9 @@ from tests.test_tutorial import (
     printing_logs_of_a_failure,
     read_sections,
 )
+from tests.harness.visitors import sending
+from tests.harness.waiting import eventually
+from tests.manual.pages import CI, ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.linux, pytest.mark.timeout(900)]
 

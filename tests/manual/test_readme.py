@@ -12,8 +12,8 @@ import pytest
 
 from tests.harness.network import isolating_command
 from tests.harness.programs import require
-from tests.pages import ROOT, WALKS
-from tests.terminal import Terminal
+from tests.harness.terminal import Terminal
+from tests.manual.pages import ROOT, WALKS
 
 pytestmark = pytest.mark.integration
 

@@ -22,13 +22,13 @@ from tests.examples.test_crashing_releases import (
 from tests.harness.debian import debian_package
 from tests.harness.hosts import hosts
 from tests.harness.programs import require
+from tests.harness.tutorial import Reader, list_pages, printing_logs_of_a_failure
 from tests.harness.visitors import sending
 from tests.harness.waiting import eventually
+from tests.manual.pages import ROOT
+from tests.manual.test_ci_guide import SECTIONS, release
 from tests.packaging.pages import find_block
 from tests.packaging.test_patching import publish, use_own_archive
-from tests.pages import ROOT
-from tests.test_ci_guide import SECTIONS, release
-from tests.test_tutorial import Reader, list_pages, printing_logs_of_a_failure
 
 pytestmark = [pytest.mark.integration, pytest.mark.release, pytest.mark.root, pytest.mark.linux]
 

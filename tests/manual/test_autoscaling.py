@@ -13,10 +13,10 @@ import pytest
 from tests.harness.debian import debian_package
 from tests.harness.hosts import Host, hosts
 from tests.harness.programs import require
+from tests.harness.tutorial import Reader, list_pages, printing_logs_of_a_failure, read_sections
 from tests.harness.visitors import sending
 from tests.harness.waiting import eventually
-from tests.pages import ROOT
-from tests.test_tutorial import Reader, list_pages, printing_logs_of_a_failure, read_sections
+from tests.manual.pages import ROOT
 
 pytestmark = pytest.mark.integration
 

@@ -7,8 +7,8 @@ import pytest
 
 from tests.harness.network import isolating_command
 from tests.harness.programs import has_root
-from tests.pages import CHECKOUT_GUIDES, ROOT
-from tests.terminal import Terminal
+from tests.harness.terminal import Terminal
+from tests.manual.pages import CHECKOUT_GUIDES, ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.linux]
 

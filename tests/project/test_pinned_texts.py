@@ -16,7 +16,7 @@ from serfmp.rollout import messages
 from serfmp.rollout.driver.refusals import CLAIMED
 from serfmp.system import unit
 from serfmp.text.objects import read_object, read_text
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 CONSTANTS = [
     # The rollout command of another release reads these in the problems and refusals that nodes send or store.

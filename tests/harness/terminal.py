@@ -10,7 +10,7 @@ import subprocess
 import pytest
 
 from tests.harness import NeverHeld, eventually
-from tests.pages import ROOT
+from tests.manual.pages import ROOT
 
 END = "end of the commands"
 

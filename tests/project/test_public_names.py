@@ -6,7 +6,7 @@ import re
 import pytest
 
 from serfmp.client.base_client import BaseClient, Method
-from tests.public_names import RECORD, ROOT, find_names
+from tests.harness.public_names import RECORD, ROOT, find_names
 
 
 def accepts_all_calls(old, new):

@@ -10,9 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.demo import FIRST_PORT, follow_instructions, list_states, run_demo
 from tests.harness import eventually, processes
 from tests.harness.agents import ROOT
+from tests.harness.demo import FIRST_PORT, follow_instructions, list_states, run_demo
 from tests.harness.discovery import DEADLINE_S
 
 pytestmark = pytest.mark.integration

@@ -16,7 +16,7 @@ import pytest
 
 from serfmp.agent.pinned_code import NOT_IN_AGENTS
 
-PACKAGE = Path(__file__).resolve().parent.parent / "serfmp"
+PACKAGE = Path(__file__).resolve().parents[2] / "serfmp"
 MODULES = {
     ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__"): path
     for path in sorted(PACKAGE.rglob("*.py"))

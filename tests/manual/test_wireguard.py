@@ -14,8 +14,8 @@ import pytest
 from tests.harness.commands import SERFMP
 from tests.harness.programs import require
 from tests.harness.routed_hosts import RoutedHost, router
-from tests.pages import ROOT, WIREGUARD
-from tests.terminal import Terminal
+from tests.harness.terminal import Terminal
+from tests.manual.pages import ROOT, WIREGUARD
 
 pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.linux]
 

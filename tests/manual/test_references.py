@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.pages import PAGES, ROOT, list_anchors, list_headings, read_prose
+from tests.manual.pages import PAGES, ROOT, list_anchors, list_headings, read_prose
 
 SOURCES = sorted(path for folder in ("serfmp", "tests", "scripts") for path in (ROOT / folder).rglob("*.py"))
 REFERENCE = re.compile(r"\bdocs/[\w/-]+\.md(?:, ([A-Z`][^\n]*))?")
