@@ -26,9 +26,6 @@ COMMANDS: Final = {
 NEW: Final = frozenset({"services", "value get"})
 """Commands that Serf and the first release do not have. They are compared with `members`."""
 
-TIMES_SERF: Final = {"members": 12, "event": 12, "tags": 12, "services": 15, "value get": 15}
-"""Limits of the installed commands."""
-
 ENTRY_SCRIPT: Final = "import {modules}\nfrom serfmp.__main__ import program\nsys.exit(program())\n"
 """What an installer writes. Older versions of pip also import `re` there."""
 
@@ -58,7 +55,7 @@ def measure(bench: Bench) -> None:
             table.add(label, kind, time_command(*runs[kind]), **target)
 
     for name in COMMANDS:
-        compare(f"`{name}`, installed, ms", "sys", name, 21, TIMES_SERF.get(name))
+        compare(f"`{name}`, installed, ms", "sys", name, 21)
     compare("`members`, installed by a pip that imports `re`, ms", "re, sys", "members", 21)
     for name in COMMANDS:
         compare(f"`{name}`, through `scripts/serfmp`, ms", "", name, 21)

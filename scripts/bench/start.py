@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from scripts.bench.bench import SERF, Bench
+from scripts.bench.bench import Bench
 from tests.harness import RpcClient, eventually
 from tests.harness.resources import cpu_time
 
@@ -19,5 +19,5 @@ def measure(bench: Bench) -> None:
             rpc = agent.options.rpc
             with eventually(lambda: RpcClient(rpc), 60, "a handshake", ignoring=(OSError,), interval_s=0.001):  # noqa: B023
                 waited = time.perf_counter() - began
-                table.add("agent: until it answers, ms", kind, 1000 * waited, at_most=36, times=SERF)
+                table.add("agent: until it answers, ms", kind, 1000 * waited)
                 table.add("agent: CPU time until then, ms", kind, 1000 * cpu_time(agent.pid))

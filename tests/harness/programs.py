@@ -44,6 +44,7 @@ OPTIONAL = {
     "zsh": ("zsh", "completion in zsh"),
     "fish": ("fish", "completion in fish"),
     "sudo": ("sudo", "the test of stopping a run"),
+    "valgrind": ("valgrind", "the budget for startup"),
     "busybox": ("busybox-static", "tests with containers"),
     "micromamba": ("", "tests with Consul, Traefik, CoreDNS and Podman (see https://mamba.readthedocs.io)"),
 }
