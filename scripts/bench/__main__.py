@@ -1,8 +1,8 @@
 """Measure the figures of docs/internals/performance.md beside Serf, and print or write its tables.
 
 A section is a module of `scripts/bench` with a function `measure(bench: Bench) -> None`. Its tables follow the line
-`<!-- bench: NAME -->` of the page. The exit code is 1 if a section failed or, in the full form, missed a limit.
-A section that sets `ON_REQUEST` runs only if it is named.
+`<!-- bench: NAME -->` of the page, if there is one. The exit code is 1 if a section failed or, in the full form, missed
+a limit. A section that sets `ON_REQUEST` runs only if it is named.
 """
 
 from __future__ import annotations
@@ -73,16 +73,16 @@ def marker(name: str) -> str:
 
 
 def update_page(page: str, name: str, text: str) -> str:
-    """Return the page with a new text after the marker of a section. A missing marker is added at the end.
+    """Return the page with a new text after the marker of a section. Without that marker, nothing changes.
 
     >>> page = f"one {marker('a')} two {marker('b')} three"
     >>> for name, text in [("b", "old"), ("a", "old"), ("c", "C"), ("a", "A"), ("b", "B")]:
     ...     page = update_page(page, name, text)
     >>> re.sub("<!--.*?-->", "", page).split()
-    ['one', 'A', 'two', 'B', 'three', '##', 'C', 'C']
+    ['one', 'A', 'two', 'B', 'three']
     """
     if marker(name) not in page:
-        page += f"\n## {name.replace('_', ' ').capitalize()}\n\n{marker(name)}\n"
+        return page
     before, _, after = page.partition(marker(name))
     old, end, rest = after.partition(END)
     if not end or "<!-- bench: " in old:

@@ -1,4 +1,7 @@
-"""How fast an agent answers pings."""
+"""How fast an agent answers pings.
+
+In a cluster, the gossip process reads a ping and answers it in one wake-up.
+"""
 
 from __future__ import annotations
 

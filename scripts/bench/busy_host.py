@@ -1,4 +1,11 @@
-"""Acks, RPC and handlers of an agent whose host lacks CPU time, processes or descriptors."""
+"""Acks, RPC and handlers of an agent whose host lacks CPU time, processes or descriptors.
+
+A peer sends ten events per second for a handler, while a control group or a limit restricts the agent. Quotas are
+fractions of one core. The shares compete with eight busy processes that have 1024 each. Acks are timed on the wire; a
+probe times out after 500 ms. Events count as handled until 3 s after the shortage.
+
+A 5 % quota allows 5 ms in each 0.1 s. Once that is used up, acks wait for the next period.
+"""
 
 from __future__ import annotations
 

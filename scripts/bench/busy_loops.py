@@ -1,4 +1,7 @@
-"""Whether agents that write to their disks keep their processes and members at a load of 60. `--repeat 10`: 20 min."""
+"""Whether agents that write to their disks keep their processes and members at a load of 60. `--repeat 10`: 20 min.
+
+Three agents share one control group with 60 busy loops. Each stores a value and sends an event every second.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,18 @@
-"""What a change of a member's tags costs each of 20 agents, alone and in a storm, and when all of them know it."""
+"""What a change of a member's tags costs each of 20 agents, alone and in a storm, and when all of them know it.
+
+The agents have no handlers, and take turns: once per second, and 50 times per second in a storm. CPU time is that above
+an idle agent. Each agent sends and receives a change eight to ten times, so wake-ups are most of the cost.
+
+In a storm, a later change of a member replaces an earlier one in every queue, and work is batched:
+
+- The detector gets packets that have only alive messages every 0.1 s.
+- DNS, HTTP, RPC and the web UI get updates every 0.1 s, but joins, leaves and failures immediately.
+- Handlers, streams and watches get coalesced events. Templates wait for those, which then take 3 s instead of 1 s.
+- The log has one summary every 5 s instead of the `EventMemberUpdate` lines.
+
+The remaining cost comes from packets: the gossip process alone, which only reads, filters and sends them, needs about
+as much CPU time as all of Serf. With fewer packets, changes would spread more slowly.
+"""
 
 from __future__ import annotations
 

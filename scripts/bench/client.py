@@ -1,4 +1,8 @@
-"""What the Python client costs the program that uses it: a call, the calls of several threads, a read from memory."""
+"""What the Python client costs the program that uses it: a call, the calls of several threads, a read from memory.
+
+One `Client` reads a small value from a lone agent. With `--against`, a call may cost at most 1.1 times that of the
+other checkout's client.
+"""
 
 from __future__ import annotations
 

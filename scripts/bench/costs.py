@@ -1,4 +1,7 @@
-"""What events cost, beside Serf and, with `--against`, beside release 0.1.0 and its targets."""
+"""What events cost, beside Serf and, with `--against`, beside release 0.1.0 and its targets.
+
+The receiver has neither handlers nor streams. In the cluster of ten, one agent sends the events.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What many waiting readers, many answers and many instances cost the others."""
+"""What many waiting readers, many answers and many instances cost the others.
+
+The query responses come from a simulated agent.
+"""
 
 from __future__ import annotations
 

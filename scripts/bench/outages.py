@@ -2,6 +2,17 @@
 
 Each figure has a world of its own, the same as in the day in production (`tests/day`). Worlds are mostly idle, so
 several run side by side.
+
+Three web hosts and a load balancer host are network namespaces. Agents get the signals and directories of the shipped
+unit, and the web hosts are the seeds. For Consul, the web hosts are the three servers, and a restart is a SIGTERM. Both
+check an nginx page every 2 s, with default settings otherwise.
+
+A client on the load balancer host polls `/v1/health/service/web?passing` every 50 ms, and keeps its last list after an
+error. An outage is the time during which a healthy instance exists but that list has none; "never" means that the list
+stayed empty or wrong for 45 s. The database fails for 7 to 9 s each time. Services are killed at random moments between
+two checks.
+
+Consul needs two of its three servers to change its list, so it lists two lost hosts until one of them returns.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Whether agents that start together on saturated processors recover by themselves when the load ends."""
+"""Whether agents that start together on saturated processors recover by themselves when the load ends.
+
+85 agents start together on two cores, beside 16 busy processes that run for 60 s. Each has a handler, and all but the
+seed have `orchestration`. The supervisor does not restart a process that is merely waiting for CPU, which would add to
+the load. The cluster converges only once the agents have enough CPU for their own work.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""How long `serfmp query -summary` takes on ten agents, beside `serf query`."""
+"""How long `serfmp query -summary` takes on ten agents, beside `serf query`.
+
+`serf query` always waits for its default timeout.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""How soon the supervisor notices a fault of a process, and how soon the work of that process goes on."""
+"""How soon the supervisor notices a fault of a process, and how soon the work of that process goes on.
+
+The gossip, detector and rpc processes and a worker each get each fault, at 60 events per second.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Requests through haproxy during rollouts."""
+"""Requests through haproxy during rollouts.
+
+The handler stops nginx for 0.3 s on each of six servers, two at a time, under 100 requests per second. haproxy follows
+DNS, without retries or checks of its own, so only the drain protects a request. The broken release lacks the page that
+the health check requests.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Rollouts: their speed beside Ansible."""
+"""Rollouts: their speed beside Ansible.
+
+Twelve agents run a script that only records its start and end, three at a time. Ansible runs the same script with
+`serial: 3`, local connections, pipelining and no facts. The delay between scripts includes the records that both nodes
+sync to disk.
+"""
 
 from __future__ import annotations
 

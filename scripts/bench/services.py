@@ -83,7 +83,7 @@ def _measure_failures(bench: Bench, table: Table) -> None:
             passing.remove(agent.bind.host)
             killed_at = time.monotonic()
             agent.kill()
-            name = f"the service of a killed agent of {SERF if agent.kind == 'serf' else OURS} is out, s"
+            name = f"the service of a killed {SERF if agent.kind == 'serf' else OURS} agent is out, s"
             table.add(name, OURS, seconds_until_dns_agrees(killed_at), at_most=3.0)
         for agent in agents:
             agent.close()

@@ -1,4 +1,8 @@
-"""Loss, crash detection and queries among 100 simulated members, while clients send events without pause."""
+"""Loss, crash detection and queries among 100 simulated members, while clients send events without pause.
+
+The clients send 6,000 events, on virtual time. The crash and the query come when the clients begin to wait. This takes
+about six minutes of CPU time and 3 GiB of memory.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""How soon the sender of a query knows every outcome, in a simulated large cluster with packet loss."""
+"""How soon the sender of a query knows every outcome, in a simulated large cluster with packet loss.
+
+The handler takes 20 ms, on virtual time. This takes several minutes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""How long `serfmp handlers -cluster` takes in a simulated large cluster. Serf has no such command."""
+"""How long `serfmp handlers -cluster` takes in a simulated large cluster. Serf has no such command.
+
+Five members ask in turn, on virtual time.
+"""
 
 from __future__ import annotations
 

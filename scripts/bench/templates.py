@@ -1,6 +1,9 @@
 """What a change of one instance costs `serfmp render`, with few and with many templates.
 
 Each template lists one service. The services share the members evenly, and a change affects one file.
+
+The renderer follows 1,000 members, each with an instance of one of 30 services, and the port of one instance changes.
+All templates share the instances, which are built once per change.
 """
 
 from __future__ import annotations

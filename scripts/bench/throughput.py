@@ -1,4 +1,8 @@
-"""How many scripts the handlers of an agent run in a second, and what a run costs."""
+"""How many scripts the handlers of an agent run in a second, and what a run costs.
+
+Each handler is a trivial shell script on the system disk, which the worker starts directly. CPU time includes the agent
+and the script.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Retained values: how fast they spread, what survives, and what they cost while nothing changes."""
+"""Retained values: how fast they spread, what survives, and what they cost while nothing changes.
+
+25 agents with `orchestration` run on one host. A write is timed from the request until a client of every agent has it,
+and a newcomer from its `join`. Then all agents are killed right after a write on each, and restarted. Idle packets are
+counted in two clusters of five during the same 30 s.
+"""
 
 from __future__ import annotations
 
