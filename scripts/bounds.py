@@ -100,12 +100,12 @@ INTRODUCTION: Final = """\
 
 <!-- Written by scripts/bounds.py from the constants: change those, not this page. -->
 
-Everything that an agent stores or queues has a limit. This page lists all of them by process, for people who change
-serfmp or review its security. The [reference](../reference/limits.md) has those that operators meet.
+Everything that an agent stores or queues has a limit. This page lists all of them by process, for contributors
+and security reviewers. The [reference](../reference/limits.md) has those that operators meet.
 
 ## Memory of a process
 
-The memory that a process needs if it reaches all its limits at once, on top of its [idle memory](performance.md#idle).
+The memory that a process needs if it reaches all its limits simultaneously, on top of its [idle memory](performance.md#idle).
 Only an attack comes near it. The limits of "every process" are included.
 """
 
