@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from serfmp.detector.effects import Answer, QueryProgress
-from serfmp.detector.serf.received_queries import ACK, FAILURES
+from serfmp.detector.serf.received_queries import ACK, FAILURES, OUTCOMES
 from serfmp.model.requests import FailureRequest, QueryRequest, Request, RespondRequest
 from serfmp.wire.messages import User
 from serfmp.wire.serf_messages import QueryMessage, QueryResponse, decode_serf
@@ -51,6 +51,13 @@ def test_a_query_can_be_answered_after_a_failure_but_does_not_fail_after_an_answ
     for number, request in enumerate(requests):
         rig.core.request(("worker-0", 1, number), request, rig.now)
     assert responses(rig) == [(FAILURES, b"failed"), (0, b"fine")]
+
+
+def test_no_response_follows_an_outcome() -> None:
+    rig = asked_rig(FAILURES | OUTCOMES)
+    rig.core.request(("worker-0", 1, 1), FailureRequest(1, 7, b"failed"), rig.now)
+    rig.core.request(("rpc", 1, 1), RespondRequest(1, 7, b"fine"), rig.now)
+    assert responses(rig) == [(FAILURES | OUTCOMES, b"failed")]
 
 
 def test_a_long_reason_is_cut_to_the_size_of_a_response_and_a_late_one_is_not_sent() -> None:
