@@ -3,8 +3,6 @@
 They have the name, paths and maintainer scripts of the Debian package. So either replaces the other like an upgrade,
 and no removed package stays behind whose purge would delete the keys. Nothing depends on environment variables such as
 `LD_LIBRARY_PATH` or `SSL_CERT_FILE`, because handlers would pass those to the host's own programs.
-
-The same sources and tools give the same bytes.
 """
 
 import json
