@@ -17,6 +17,7 @@ Annotations in this package spell such names as `serfmp.client.Name`, so that `t
   (`blocking_records`) share one (`shared_connection`). `threads`, `forks` and `waiting` make it safe to use with
   threads, forks and signal handlers.
 * `AsyncClient` is defined in `asyncio_client`, and its registrations and watches in `asyncio_services`.
+  `asyncio_threads` runs its blocking steps.
 * Background updates: `held_registration`, `service_watch`, `value_watch` and `value_mirror` define objects that update
   themselves. Their base classes are in `base_watch`, `value_link` and `link`. `watch` tracks the member list.
 * Rolling deploys: `rollouts` runs them, and `kept_releases` stores the releases that hosts should run.

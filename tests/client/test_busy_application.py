@@ -42,9 +42,12 @@ def run(agent, talk):
 async def cancel_after(steps, awaitable):
     """Cancel a call after this many iterations of the event loop. Return its result if it was faster, or None."""
     task = asyncio.ensure_future(awaitable)
-    for _ in range(steps):
-        await asyncio.sleep(0)
-    task.cancel()
+    loop = asyncio.get_running_loop()
+
+    def count_down(left):
+        loop.call_soon(count_down, left - 1) if left else task.cancel()
+
+    count_down(steps)
     await asyncio.wait([task])
     return None if task.cancelled() else task.result()
 
