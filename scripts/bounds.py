@@ -105,8 +105,8 @@ and security reviewers. The [reference](../reference/limits.md) has those that o
 
 ## Memory of a process
 
-The memory that a process needs if it reaches all its limits simultaneously, on top of its [idle memory](performance.md#idle).
-Only an attack comes near it. The limits of "every process" are included.
+The memory that a process needs if it reaches all its limits simultaneously, on top of its
+[idle memory](performance.md#idle). Only an attack comes near it. The limits of "every process" are included.
 """
 
 

@@ -17,9 +17,9 @@ from functools import partial
 from pathlib import Path
 
 from tests.harness.hosts import Host
-from tests.harness.pages import ROOT, TUTORIAL
 from tests.harness.visitors import Request
 from tests.harness.waiting import eventually
+from tests.manual.pages import ROOT, TUTORIAL
 
 PAGE = (ROOT / TUTORIAL).read_text()
 
