@@ -9,7 +9,7 @@ is forced, a change that can lock a node out begins by asking all live nodes for
 
 * A removal is refused if a node still encrypts with the key, or does not say which key it uses.
 * A new primary key is refused if a node says that it lacks the key. Silence does not count: a node that is locked out
-  stays silent until the others go back to its key.
+  stays silent until the others go back to its key. A keyring too large to be listed in full is not checked.
 
 A change that every node would reject is sent anyway, so that the nodes report it in Serf's words.
 
@@ -60,13 +60,16 @@ REPEATED_LIMIT: Final[Annotated[int, Bound("the others are asked in the next rep
 NAMES_ROOM: Final[Annotated[int, Bound("the others go into another query")]] = 500
 """Maximum number of bytes of target node names in one retry of a keyring query."""
 
+LISTED_KEYS: Final = 16
+"""Number of keys that always fit into a listing. Newer keys may be cut off, and Serf 0.9.4 can crash on that."""
+
 _NOT_STORED: Final = (
     "The primary key changed, but this agent has no keyring_file; add the new key to its "
     "configuration before restarting it"
 )
 _NOT_INSTALLED: Final = "Requested key is not in the keyring"
 _REFUSALS: Final = {
-    "use": "the primary key was not changed, because the key is not installed on {}",
+    "use": "the primary key was not changed, because the key is not installed on {}; install it first",
     "remove": "the key was not removed, because it may still be in use on {}; check there, or force the removal",
 }
 _TITLES: Final = {"install": "installation", "use": "primary key change", "remove": "removal", "list": "listing"}
@@ -253,8 +256,9 @@ class _Round(msgspec.Struct):
 class KeyManager:
     """Changes and lists the keys of all nodes."""
 
-    def __init__(self, context: Context, members: Members, sent_queries: SentQueries) -> None:
+    def __init__(self, context: Context, members: Members, sent_queries: SentQueries, ring: KeyRing) -> None:
         self._context = context
+        self._ring = ring
         self._members = members
         self._sent_queries = sent_queries
         self._changing: deque[tuple[RequestId, KeysRequest]] = deque()
@@ -278,7 +282,9 @@ class KeyManager:
 
     def _start_change(self) -> None:
         _, request = self._changing[0]
-        if request.operation in _REFUSALS and self._context.config.keys and not request.force:
+        keys = self._ring.keys
+        is_checked = request.operation == "remove" or (request.operation == "use" and len(keys) <= LISTED_KEYS)
+        if is_checked and keys and not request.force:
             self._start_round(replace(request, operation="list", key=""), self._change_if_safe)
         else:
             self._start_round(request, lambda round_: self._end_change(round_, round_.fault))
@@ -296,7 +302,12 @@ class KeyManager:
             listed.messages |= reasons
             self._end_change(listed, _REFUSALS[request.operation].format(", ".join(sorted(reasons))))
         else:
-            self._start_round(request, lambda round_: self._end_change(round_, round_.fault))
+            self._start_round(request, partial(self._end_checked_change, listed.live - listed.answered))
+
+    def _end_checked_change(self, silent: set[str], round_: _Round) -> None:
+        """Answer the request. Nodes that were `silent` in the listing count, even if they have failed since."""
+        round_.nodes += len(silent - round_.live - round_.answered)
+        self._end_change(round_, round_.fault)
 
     def _end_change(self, round_: _Round, error: str) -> None:
         self._answer(self._changing.popleft()[0], round_, error)

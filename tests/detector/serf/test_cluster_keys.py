@@ -284,7 +284,7 @@ def test_a_key_that_a_node_lacks_does_not_become_primary_unless_forced(other) ->
     begin(rig, "use", NEW)
     answer_all(rig, a=other, b=listing(OLD))
     value, error = outcome(rig)
-    assert error == "the primary key was not changed, because the key is not installed on b"
+    assert error == "the primary key was not changed, because the key is not installed on b; install it first"
     assert value["messages"]["b"] == "Requested key is not in the keyring"
     assert value["errors"]
     assert ring(rig) == (OLD, NEW)
@@ -300,6 +300,27 @@ def test_a_node_that_does_not_say_that_it_lacks_a_key_does_not_block_its_use(unc
     begin(rig, "use", NEW)
     answer_all(rig, a=listing(OLD, NEW), b=unclear)
     assert ring(rig) == (NEW, OLD)
+
+
+def test_a_node_that_fails_during_the_check_still_counts_as_missed() -> None:
+    """After a success, a script would remove the old key, and lock that node out."""
+    rig = rig_of_three()
+    begin(rig, "use", NEW)
+    rig.answer_query("a", encode_serf(listing(OLD, NEW)))
+    rig.dead("b", sender="a")
+    while ring(rig) == (OLD, NEW) and rig.now < 200:
+        rig.pass_time(0.1)
+    answer_all(rig, a=KeyResponse(True))
+    assert outcome(rig)[1] == "2/3 nodes reported success"
+
+
+def test_a_keyring_that_no_listing_can_hold_is_not_listed_before_a_key_is_used() -> None:
+    rig = rig_of_three()
+    for number in range(15):
+        begin(rig, "install", bytes([200 + number]) * 32)
+        answer_all(rig, a=KeyResponse(True), b=KeyResponse(True))
+    begin(rig, "use", NEW)
+    assert ring(rig)[0] == NEW
 
 
 @pytest.mark.parametrize(("operation", "key"), [("use", OTHER), ("remove", OLD)])
