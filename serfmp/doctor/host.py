@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
+
 from serfmp.agent.runtime_directory import socket_room
 from serfmp.agent.sockets import UDP_RECEIVE_BUFFER
 from serfmp.config.tokens import PURPOSES
@@ -53,7 +55,9 @@ def diagnose_certificates(settings: Mapping[str, Any], stats: Mapping[str, str] 
         return []
     from serfmp.config.certificates import days_left, read_certificates, summarize_files, warn_of_issuers
 
-    found = partial(Finding, "rpc-tls", f"read the RPC server certificate '{cert}'")
+    served = stats or {}  # agents up to 0.10.0 do not say what they serve
+    unchecked = "" if "rpc_certificate_digest" in served else ", but not the one that the agent serves"
+    found = partial(Finding, "rpc-tls", f"read the RPC server certificate '{cert}'{unchecked}")
     hidden = [path for path in (cert, key, ca) if path and not os.access(path, os.R_OK)]
     if hidden and (hidden[0] == cert or not Path(hidden[0]).is_absolute()):
         advice = "run serfmp doctor as the agent's user and in its working directory"
@@ -71,7 +75,6 @@ def diagnose_certificates(settings: Mapping[str, Any], stats: Mapping[str, str] 
             warn_of_issuers(cert, readable_ca, warnings.append)
         else:
             read_certificates(cert, key, ca, warnings.append)
-        served = stats or {}  # agents up to 0.10.0 do not say what they serve
         changed = {name for name, now in summarize_files(cert, readable_ca).items() if served.get(name, now) != now}
         if "rpc_certificate_digest" in changed:
             loaded = f"the agent still serves {served['rpc_certificate']} from an earlier version of the file"
@@ -97,7 +100,9 @@ def _is_exposed(name: str) -> bool:
     """Return whether all users can read a file, and it is not a container's mounted secret, which is always so."""
     path = Path(os.path.realpath(name))
     try:
-        is_mounted = is_in_pod() or path.is_relative_to("/run/secrets") or os.path.ismount(path)
+        # On overlayfs, `os.path.ismount` is true for ordinary files.
+        mount_points = {mount.mountpoint for mount in psutil.disk_partitions(all=True)}
+        is_mounted = is_in_pod() or path.is_relative_to("/run/secrets") or str(path) in mount_points
         is_reachable = all(parent.stat().st_mode & stat.S_IXOTH for parent in path.parents)
         return is_reachable and bool(path.stat().st_mode & stat.S_IROTH) and not is_mounted
     except OSError:  # then this user cannot read it
