@@ -9,6 +9,7 @@ from typing import Final
 from serfmp.cli.command import Command, takes_words
 from serfmp.cli.flags import is_flag
 from serfmp.cli.title import SECRET_FLAGS
+from serfmp.text.command_lines import is_file_name
 from serfmp.text.redaction import LONG, find_by_shape, find_in_seed
 
 _SETTINGS: Final = frozenset({"encrypt", "encrypt-key", "read-token", "register-token", "rpc-auth"})
@@ -29,7 +30,7 @@ def find_secrets(args: Sequence[str], command: Command | None) -> Iterator[str]:
         given = following if is_value_next else value
         # Without a dash, a short value may be that of a tag, such as encrypt=true.
         is_secret = name in secret_flags if dashes else name in _SETTINGS and len(given) >= LONG
-        if is_secret:
+        if is_secret and not is_file_name(given):
             yield given
         elif dashes and name in {"join", "retry-join"}:
             yield from find_in_seed(given)

@@ -27,7 +27,7 @@ _SHAPES: Final = (
     # A PEM file in base64, as in a Kubernetes manifest.
     r"(LS0tLS1CRUdJTi[A-Za-z0-9+/=]+)",
     # The password of a URL, but not the port in http://host:80/@name.
-    r"://[^\s/:@]*:(?!\d+/)(\S+)@",
+    r"://[^\s/:@]*:(?!\d+[/?#])(\S+)@",
 )
 
 _PRIVATE_KEY: Final = r"(?s)PRIVATE KEY-----(?:\s|\\[rn])*([A-Za-z0-9+/].*?)\s*(?:-----END|\Z)"
@@ -43,6 +43,7 @@ _IN_SEEDS: Final = (
     rf"(?i){_CREDENTIAL}={_VALUE}",
     rf"(?i)(?<!\S)-[\w-]{{0,40}}{_CREDENTIAL} +(?!-){_VALUE}",
     rf"(?i)(?:Authorization: *\w+ |-{_CREDENTIAL}:) *{_VALUE}",  # an HTTP header
+    r"(?<!\S)(?:-u|--user) +[^\s:]+:([^\s\"']+)",  # as for curl
 )
 
 

@@ -116,6 +116,7 @@ def test_a_secret_in_a_check_or_handler_is_not_printed(run, settings):
         ("services register web -port=80 -remove=10m", "=10m"),
         ("members -rpc-auth-file=secrets/control", "secrets/control"),
         (f"agent -check -rpc-auth={WORD}", "-rpc-auth-file=PATH"),
+        ("agent -check -rpc-auth=/etc/serfmp/control.token", "-rpc-auth-file=/etc/serfmp/control.token"),
     ],
 )
 def test_a_hint_or_error_keeps_what_its_reader_needs(run, line, kept):

@@ -64,3 +64,7 @@ def test_a_credential_in_a_seed_is_found(form):
 
 def test_a_secret_that_is_a_word_is_removed_only_as_a_value():
     assert redact("Invalid token: 'token'", ["token", ""]) == "Invalid token: '(secret)'"
+
+
+def test_a_login_is_told_from_a_port_and_a_query_string():
+    assert find_in_seed("curl -u admin:hunter2 https://inventory.example:8443?user=ann@example.com") == {"hunter2"}
