@@ -96,6 +96,12 @@ tests:
         values: "1x5 stale"
       - series: 'serfmp_services_omitted{instance="retired"}'
         values: "0x5 stale"
+      - series: 'serfmp_service_instances{instance="relabeled",service="web",state="passing"}'
+        values: "1x5 stale"
+      - series: 'serfmp_service_instances{env="prod",instance="relabeled",service="web",state="passing"}'
+        values: "_x6 1x64"
+      - series: 'serfmp_services_omitted{instance="relabeled"}'
+        values: "0x70"
       - series: 'serfmp_service_instances{instance="crowded",service="web",state="passing"}'
         values: "1x5 stale"
       - series: 'serfmp_services_omitted{instance="crowded"}'
