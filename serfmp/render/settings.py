@@ -85,7 +85,9 @@ def read_templates(path: str, warn: Callable[[str], None]) -> list[Template]:
             continue
         base = Path(path).parent
         source, destination = str(base / template.source), str(base / template.destination)
-        found.append(msgspec.structs.replace(template, source=source, destination=destination))
+        template = msgspec.structs.replace(template, source=source, destination=destination)
+        if template not in found:  # a recipe that appends its table may have been run twice
+            found.append(template)
     if faults:
         raise UserError("\n".join(faults))
     return found

@@ -179,6 +179,8 @@ class Source:
         text = str(error) or type(error).__name__
         if isinstance(error, jinja2.TemplateNotFound):
             text = f"template '{error.name}' not found"
+        elif found := re.fullmatch(r"'_?(members|self|env|serial)' is undefined", text):
+            text = f"'{found[1]}' is undefined; an imported file sees it only if the import ends with 'with context'"
         elif isinstance(error, jinja2.UndefinedError) and re.fullmatch(r"'\w+' is undefined", text):
             text += "; the variables are members, self, services, values, env and serial"
         elif isinstance(error, RecursionError):

@@ -144,8 +144,11 @@ def set_up(site):
     finally:
         terminal.close()
     add_configuration(site.web2)
-    for name in ("redis-memcached", "dns"):
+    site.web1.run("systemctl start redis-server; redis-cli SET old 1; redis-cli SAVE")
+    for name in ("redis-memcached", "dns", "dns"):  # a section that is pasted twice does no harm
         site.follow(read_sections(PAGES[name])[TITLE])
+
+    assert site.web1.run("redis-cli EXISTS old") == "0\n"
 
     def fill_store():
         assert set(site.ask_proxy(STORE, [f"SET key{key} value{key}" for key in KEYS])) == {"OK"}

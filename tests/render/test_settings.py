@@ -74,3 +74,9 @@ def test_every_spelling_of_the_templates_is_read_and_its_mistakes_have_a_line(tm
     line = text[: text.index("KEY")].count("\n") + 1
     with pytest.raises(UserError, match=rf"render.toml:{line}: template\[\d\].splay: "):
         read_templates(str(path), print)
+
+
+def test_a_table_that_was_appended_twice_counts_once(tmp_path):
+    table = '[[template]]\nsource = "a.j2"\ndestination = "a"\n'
+    (tmp_path / "render.toml").write_text(f'{table}{table}{table}reload = "true"\n')
+    assert [template.reload for template in read_templates(str(tmp_path / "render.toml"), print)] == ["", "true"]

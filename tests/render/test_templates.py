@@ -296,3 +296,11 @@ def test_a_template_cannot_keep_state_in_tags(tmp_path, change):
     with pytest.raises(UserError, match="read-only"):
         render(tmp_path, f"{{% do {change} %}}")
     assert NODES[0].tags == {"role": "web", "dc": "x"}
+
+
+@pytest.mark.parametrize("name", ["self", "members"])
+def test_an_import_without_context_is_explained(tmp_path, name):
+    (tmp_path / "shared.j2").write_text(f"{{% macro show() %}}{{{{ {name} }}}}{{% endmacro %}}")
+    with pytest.raises(UserError, match=f"'{name}' is undefined; .*'with context'"):
+        render(tmp_path, "{% from 'shared.j2' import show %}{{ show() }}")
+    assert render(tmp_path, "{% from 'shared.j2' import show with context %}{{ show() }}")
