@@ -95,3 +95,11 @@ def test_without_uncommitted_work_the_last_commit_counts_and_a_named_commit_reac
 def test_without_git_history_all_tests_are_affected(project):
     shutil.rmtree(project / ".git")
     assert select(project) == ("agent docs high low routes sim", "")
+
+
+def test_a_script_selects_its_test_in_the_project_folder(project):
+    (project / "tests/project").mkdir()
+    (project / "tests/project/test_tool.py").touch()
+    commit(project)
+    (project / "scripts/tool.py").touch()
+    assert select(project)[1] == "tool"
