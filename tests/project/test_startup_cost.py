@@ -29,9 +29,10 @@ COMMANDS = {
     "value get color": 1.87,
 }
 AGENT = 2.76
-"""The measured ratios. Lower one when you make its startup faster."""
+"""The measured ratios."""
 
-HEADROOM = 1.05
+TOLERANCE = 0.05
+"""It also applies downward: record a speedup here, or it would hide a later slowdown."""
 
 VALGRIND = ("valgrind", "--tool=cachegrind", "--cache-sim=no", "--cachegrind-out-file=/dev/null")
 UNTIL_FORK = "import os; os.fork = lambda: os._exit(0); from serfmp.__main__ import program; program()"
@@ -59,11 +60,11 @@ def test_each_command_stays_within_its_budget(launch, tmp_path):
     agent.connect().call("value-set", {"Key": "color", "Value": b"green"})
     program = f"import os; os.environ['SERF_RPC_ADDR'] = '{agent.options.rpc}'; {UNTIL_FORK}"
     ratios = {line: count(program, *line.split()) / count_imports("click, msgpack") for line in COMMANDS}
-    assert {line: round(ratio, 3) for line, ratio in ratios.items() if ratio > HEADROOM * COMMANDS[line]} == {}
+    assert ratios == pytest.approx(COMMANDS, rel=TOLERANCE)
 
 
 def test_an_agent_stays_within_its_budget_until_its_first_fork(loopback, tmp_path_factory):
     directory = tmp_path_factory.mktemp("s")  # a short path, for unix sockets
     flags = f"-bind={loopback.endpoint()}", f"-rpc-addr={loopback.endpoint()}", f"-state-dir={directory}/state"
     ratio = count(UNTIL_FORK, "agent", *flags, directory=directory) / count_imports("click, msgpack, msgspec, zmq")
-    assert ratio <= HEADROOM * AGENT
+    assert ratio == pytest.approx(AGENT, rel=TOLERANCE)
