@@ -1,4 +1,4 @@
-"""Whether agents that start together on saturated processors recover by themselves when the load ends.
+"""Whether agents that start together on saturated cores recover automatically when the load ends.
 
 85 agents start together on two cores, beside 16 busy processes that run for 60 s. Each has a handler, and all but the
 seed have `orchestration`. The supervisor does not restart a process that is merely waiting for CPU, which would add to

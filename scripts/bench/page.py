@@ -1,4 +1,4 @@
-"""How soon the page shows a kill and a large cluster.
+"""How soon the web UI shows a kill and a large cluster.
 
 Headless Chromium runs on the agent's host. A first view lasts from navigating with an empty cache to the frame that
 shows the number of members. The members are invented, and an update changes one of 1,000 service instances.

@@ -1,10 +1,8 @@
-"""What open pages cost an agent.
+"""What open web UI pages cost an agent.
 
-A page is played by a thread that reads `/events` and polls the routes of all views at once, which is more than a
-browser asks for. Everything runs in a network namespace, with the invented members of the section `discovery`.
-
-Ten clients read `/events` and poll the endpoints of all views every 2 s, while a service changes and the agent is
-pinged. The members are invented and have no coordinates; a tenth of them offer the service.
+Ten threads read `/events` and poll the endpoints of all views every 2 s, which is more than a browser requests.
+Meanwhile a service changes and the agent is pinged. Everything runs in a network namespace, with the invented members
+of the `discovery` section. They have no coordinates, and a tenth of them offer the service.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ def _add_join_storm(bench: Bench, table: Table, cluster: Cluster) -> None:
     before = cpu_time(seed.pid)
     cluster.fleet.join(str(seed.bind))
     seconds = cluster.wait_alive(cluster.size, JOIN_LIMIT_S)
-    _add_each(table, f"{cluster.size} join at once: until the seed lists all, s", seconds, at_most=JOIN_LIMIT_S)
+    _add_each(table, f"{cluster.size} join together: until the seed lists all, s", seconds, at_most=JOIN_LIMIT_S)
     time.sleep(bench.choose(10, short=1))
     table.add("… its CPU time until 10 s later, s", kind, cpu_time(seed.pid) - before, at_most=4, times=SERF)
 

@@ -164,7 +164,7 @@ def _measure_faults(bench: Bench, table: Table) -> None:
         client.run_handler("works")
         eventually(count_good_runs, 60, "the host has started")
         (host,) = [child for child in psutil.Process(agent.pid).children(recursive=True) if "works" in child.cmdline()]
-        table.add("memory of a host (PSS), MiB", FUNCTION, pss_mb(host.pid), at_most=10.0)
+        table.add("memory of a handler process (PSS), MiB", FUNCTION, pss_mb(host.pid), at_most=10.0)
         bench.log("handlers hang, burn and crash")
         udp.settimeout(60)
         udp.connect((agent.bind.host, agent.bind.port))

@@ -132,7 +132,7 @@ def _measure_cost(bench: Bench, table: Table) -> None:
         for kind, share in shares.items():
             if _count_passing(agents[kind]) != SERVICES:
                 raise RuntimeError(f"services with a {kind} check have failed:\n{agents[kind].log()}")
-            table.add(f"{SERVICES} {kind} checks a second, % of a processor in the agent", OURS, share, at_most=2.0)
+            table.add(f"{SERVICES} {kind} checks a second, % of a core in the agent", OURS, share, at_most=2.0)
         total = shares["command"] + 100 * commands / seconds
         table.add("the same with the processes of the command `true`", OURS, total, at_most=3.25)
         for agent in agents.values():

@@ -1,9 +1,7 @@
-"""What a change of one instance costs `serfmp render`, with few and with many templates.
+"""What a change of one instance's port costs `serfmp render`, with few and with many templates.
 
-Each template lists one service. The services share the members evenly, and a change affects one file.
-
-The renderer follows 1,000 members, each with an instance of one of 30 services, and the port of one instance changes.
-All templates share the instances, which are built once per change.
+The renderer follows 1,000 members, spread evenly over 30 services. Each template lists one service, so a change affects
+one file. All templates share the instances, which are built once per change.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Retained values: how fast they spread, what survives, and what they cost while nothing changes.
+"""The key-value store: how fast values spread, what survives, and what they cost while nothing changes.
 
 25 agents with `orchestration` run on one host. A write is timed from the request until a client of every agent has it,
 and a newcomer from its `join`. Then all agents are killed right after a write on each, and restarted. Idle packets are
