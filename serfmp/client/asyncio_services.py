@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from typing import Any, Self
 
-from serfmp.client.asyncio_threads import run_in_thread
+from serfmp.client.asyncio_threads import run_in_thread, start_thread
 from serfmp.client.base_watch import StateWatch
-from serfmp.client.held_registration import BaseRegistration
+from serfmp.client.held_registration import BaseRegistration, RegistrationLink
 from serfmp.client.link import Link, LinkT
 from serfmp.client.service_watch import BaseServiceWatch, WatchLink
 from serfmp.client.value_mirror import BaseValueMirror, MirrorLink
@@ -70,9 +72,20 @@ class _Started:
 class AsyncRegistration(BaseRegistration, _Started):
     """The asyncio `Registration`. Await it or use `async with` to register the instance."""
 
+    def __init__(self, link: RegistrationLink) -> None:
+        super().__init__(link)
+        self._turn = asyncio.Lock()
+        self._sending: Future[bool] | None = None
+
     async def heartbeat(self, state: str = "passing", output: str = "", *, check: str = "") -> bool:
         """Update a TTL check. Return False if the agent is unreachable. See `Registration.heartbeat`."""
-        return await run_in_thread(self._link.heartbeat, state, output, check)
+        async with self._turn:
+            # The thread of a cancelled call keeps running, and its state must not overwrite this one.
+            if self._sending is not None and not self._sending.done():
+                with suppress(Exception):
+                    await asyncio.wrap_future(self._sending)
+            self._sending = start_thread(self._link.heartbeat, state, output, check)
+            return await asyncio.wrap_future(self._sending)
 
 
 class _AsyncStateWatch(StateWatch[LinkT], _Started):

@@ -112,6 +112,27 @@ def test_cancelled_starts_and_closes_leave_no_connection_or_instance(agent, step
     wait_until_nothing_is_left(agent)
 
 
+@pytest.mark.integration
+def test_cancelled_heartbeats_neither_pile_up_nor_overwrite_a_later_one(agent):
+    async def talk(client):
+        async with client.register("web", check=TTL) as own:
+            assert await own.heartbeat()
+            rpc = psutil.Process(next(iter(agent.pids_by_role()["rpc"])))
+            rpc.suspend()
+            try:
+                for _ in range(30):
+                    await cancel_after(2, own.heartbeat("passing"))
+                threads = [one for one in threading.enumerate() if one.name == "serfmp: asyncio call"]
+                last = asyncio.ensure_future(own.heartbeat("critical"))
+            finally:
+                rpc.resume()
+            assert await last
+            assert len(threads) <= 2  # one may be that of the first heartbeat, which is about to exit
+            assert [check.state for one in await client.registrations() for check in one.checks] == ["critical"]
+
+    run(agent, talk)
+
+
 def test_at_the_thread_limit_a_call_uses_an_idle_thread_of_the_default_pool(monkeypatch):
     def refuse(_thread):
         raise RuntimeError("can't start new thread")
