@@ -44,6 +44,9 @@ DISK_TIMEOUT: Final = 10.0
 READ_RETRY: Final = 1.0
 """Seconds before a read is retried after a transient error."""
 
+READ_ATTEMPTS: Final = 60
+"""Number of failed reads after which an error counts as permanent, so that a bad sector blocks nothing forever."""
+
 DIRECTORY_MODE: Final = 0o700
 
 _HEADER: Final = re.compile(rb"serfmp-state ([0-9a-f]{8}) (\d{1,9})\n")
@@ -150,8 +153,10 @@ class _Read(Generic[T]):
         self._on_end = on_end
         self._on_delay = on_delay
         self._last_error = ""
+        self._attempts = 0
 
     def start(self) -> None:
+        self._attempts += 1
         self._watch_for_stall()
         self._child.disk.submit(self._attempt, self._on_attempt)
 
@@ -174,7 +179,7 @@ class _Read(Generic[T]):
             self._retry(f"cannot read {self._path}: {thread_error}")
             return
         (result,) = outcome
-        if isinstance(result, UserError) and is_transient(result):
+        if isinstance(result, UserError) and is_transient(result) and self._attempts < READ_ATTEMPTS:
             self._retry(str(result))
             return
         if self._last_error and not isinstance(result, UserError):
@@ -189,7 +194,7 @@ class _Read(Generic[T]):
         self._child.metrics.counters["serfmp.state.errors"] += 1
         if error != self._last_error:
             self._last_error = error
-            self._child.log("ERR", "agent", f"{error}; the work that depends on it waits until it is readable")
+            self._child.log("ERR", "agent", f"{error}; the work that depends on it is delayed")
         self._on_delay(error)
 
 

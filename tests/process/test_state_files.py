@@ -13,6 +13,7 @@ from serfmp.process.loop import Loop
 from serfmp.process.metrics import Metrics
 from serfmp.process.state_files import (
     DISK_TIMEOUT,
+    READ_ATTEMPTS,
     READ_RETRY,
     DamagedFileError,
     StateFile,
@@ -154,6 +155,20 @@ def test_a_read_is_retried_after_transient_errors(tmp_path, monkeypatch, code):
     assert results == [(b"kept", "")]
     assert [line.split()[0] for line in child.lines] == ["ERR", "INFO"]
     assert child.metrics.counters["serfmp.state.errors"] == 3
+
+
+def test_a_transient_error_that_lasts_becomes_permanent(tmp_path, monkeypatch):
+    child, results = Process(tmp_path), []
+    file = StateFile(child, "values", 1)
+    write_state(file.path, 1, b"kept")
+    fail_opens(monkeypatch, "values", first_times(READ_ATTEMPTS), errno.EIO)
+
+    def skip_pause(_error):
+        child.skipped += READ_RETRY
+
+    file.load(lambda *result: results.append(result), skip_pause)
+    child.until(lambda: results)
+    assert results == [(None, f"cannot read {file.path}: input/output error")]
 
 
 def test_a_stalled_read_is_reported_and_awaited(tmp_path):
