@@ -27,12 +27,12 @@ def warn(text: str) -> None:
 def parse_tag_filters(texts: Sequence[str]) -> dict[str, str]:
     """Parse `-tag` filters. As in Serf, the last one for a key wins, so warn about each that it replaces."""
     filters = parse_tags(texts)
-    for text in texts:
-        key, _equals, expression = text.partition("=")
-        if expression != filters[key]:
+    for key, last in filters.items():
+        given = list(dict.fromkeys(text.partition("=")[2] for text in texts if text.partition("=")[0] == key))
+        if ignored := [f"-tag {key}={expression}" for expression in given if expression != last]:
             warn(
-                f"-tag {text} is ignored, because only the last -tag for a key counts; to match either value, use "
-                f"-tag '{key}={expression}|{filters[key]}'"
+                f"{' and '.join(ignored)} {'is' if len(ignored) == 1 else 'are'} ignored, because only the last -tag "
+                f"for a key counts; to match any of the values, use -tag '{key}=^({'|'.join(given)})$'"
             )
     return filters
 

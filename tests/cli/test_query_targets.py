@@ -96,6 +96,10 @@ def test_a_repeated_tag_filter_replaces_the_first_with_a_warning(launch) -> None
     for words in ("query", "-summary", *filters, "q"), ("members", *filters), ("handlers", "-cluster", *filters):
         done = run_command(agent, *words)
         assert (done.returncode, done.stderr.count("-tag role=db is ignored")) == (0, 1), done
+    advised = run_command(agent, "members", "-tag=role=we", *filters).stderr.split("'")[1]
+    assert advised == "role=^(we|db|web)$"
+    done = run_command(agent, "query", "-summary", f"-tag={advised}", "q")
+    assert (done.returncode, "Warning" in done.stderr) == (0, False), done
 
 
 @pytest.mark.parametrize(
@@ -112,6 +116,11 @@ def test_a_query_that_verifies_its_outcome_rejects_the_version_flag(line, code, 
     assert main(["query", *line.split()]) == code
     out, errors = capsys.readouterr()
     assert (out, "flag" in errors) == ("", True)
+
+
+def test_a_misplaced_summary_flag_does_not_print_the_version(capsys) -> None:
+    assert main(["query", "q", "-summary", "-v"]) != 0
+    assert serfmp.__version__ not in capsys.readouterr().out
 
 
 def test_a_plain_query_prints_the_version_as_in_serf(capsys) -> None:

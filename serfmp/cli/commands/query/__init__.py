@@ -65,8 +65,9 @@ class _QueryCommand(Command):
 
     def accepts_version_flag(self, args: Sequence[str]) -> bool:
         """Return False with `-summary` or `-expect`, where exit code 0 means that the query succeeded."""
-        values = self._read_flags(args)
-        return not (boolean(values.get("summary", "false")) or values.get("expect"))
+        values, words = self._read_flags(args), self.split(before_dashes(args)).words
+        is_misplaced = any(is_flag(word) and split_flag(word)[0] in {"summary", "expect"} for word in words)
+        return not (boolean(values.get("summary", "false")) or values.get("expect") or is_misplaced)
 
     def variant_for(self, args: Sequence[str]) -> Command:
         """With `-summary`, return a copy that prints errors to stderr and exits with `EXIT_NOT_SENT`."""
