@@ -51,6 +51,10 @@ mv usr/share/zsh/vendor-completions usr/share/zsh/site-functions
 
 # Not post, which runs while files of the previous version are still there.
 %posttrans
+# rpm has no purge. If the operator has deleted the configuration, an enabled agent would start without a key.
+if [ ! -e /etc/serfmp ]; then
+    systemctl disable serfmp.service serfmp-render.service serfmp-containers.service >/dev/null 2>&1 || true
+fi
 # Not in the list of files, because each upgrade would reset an owner or mode that the operator has chosen.
 (umask 022 && mkdir -p /etc/serfmp/tasks)
 set -- configure

@@ -209,6 +209,11 @@ def test_the_life_of_a_cluster_from_installation_to_removal(bundle, next_bundle,
         apply(dnf, "install", bundle)
         assert running_version(dnf) == __version__
 
+        dnf.run("dnf remove -y serfmp; rm -r /etc/serfmp /var/lib/serfmp")
+        apply(dnf, "install", bundle)
+        assert dnf.attempt("systemctl is-active serfmp").stdout == "inactive\n"
+        assert dnf.attempt("systemctl is-enabled serfmp").stdout == "disabled\n"
+
 
 def test_the_bundle_and_the_debian_package_replace_each_other(bundle) -> None:
     with hosts("web1") as (host,):
