@@ -31,6 +31,7 @@ RELEASES: Final = {
     "0.7.0": "3f0a7dc6",
     "0.8.0": "ed502049",
     "0.9.0": "5e1f1620",
+    "0.10.0": "9c31697a",
 }
 """The commit of each release, oldest first."""
 
