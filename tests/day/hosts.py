@@ -209,13 +209,12 @@ class Host:
 
     def reload_agent(self, *, is_refused: bool = False) -> None:
         """Do what `systemctl reload` does."""
-        line = Template(read_unit(self.checkout)["ExecReload"]).substitute(MAINPID=self._programs["agent"].pid)
-        program, *words = line.removeprefix("+").split()
-        if Path(program).name == "serfmp":
+        line = Template(read_unit(self.checkout)["ExecReload"]).safe_substitute(MAINPID=self._programs["agent"].pid)
+        if words := line.partition("/serfmp ")[2].split():
             done = self.command(*words, RUNTIME_DIRECTORY=str(self.directory / "Runtime"))
             assert (done.returncode != 0) == is_refused, done.stdout + done.stderr
         else:  # an earlier release
-            subprocess.run([program, *words], check=True)
+            subprocess.run(line.removeprefix("+").split(), check=True)
 
     def end_agent(self, signal_name: str, *, is_restart: bool = False) -> None:
         """Send a signal to the main process and wait for its end. Then kill the others, as `KillMode=mixed` does."""
