@@ -40,6 +40,7 @@ OPTIONAL = {
     "/usr/bin/pip3": ("python3-pip", "tests of the Debian package"),
     "objdump": ("binutils", "tests of the Debian package"),
     "ansible-playbook": ("ansible-core", "the guide to Ansible"),
+    "make": ("make", "the test of builds in the sandbox"),
     "git": ("git", "tests of the distribution"),
     "zsh": ("zsh", "completion in zsh"),
     "fish": ("fish", "completion in fish"),
