@@ -19,6 +19,7 @@ from serfmp.handlers.decorator_types import (
     UserEventDecorator,
     ValueDecorator,
 )
+from serfmp.handlers.hooks import read_signature
 from serfmp.handlers.marks import Mark, find_mark, set_mark
 
 _FunctionT = TypeVar("_FunctionT", bound=Callable[[Any], object])
@@ -31,7 +32,7 @@ def check_function(function: object) -> None:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError("a handler must not use yield: its body would never run")
     try:
-        inspect.signature(function, follow_wrapped=False).bind(None)
+        read_signature(function).bind(None)
     except TypeError:
         raise TypeError("a handler must take one argument, the event") from None
     except ValueError:  # written in C, without a signature

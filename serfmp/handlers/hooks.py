@@ -60,6 +60,15 @@ def around_call(function: _AroundT, /) -> _AroundT:
     return function
 
 
+def read_signature(function: Callable[..., object]) -> inspect.Signature:
+    """Return a function's own signature without evaluating its annotations, whose names may not exist at run time."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, follow_wrapped=False, annotation_format=Format.STRING)
+    return inspect.signature(function, follow_wrapped=False)
+
+
 def _declare(kind: str, function: Callable[..., object]) -> None:
     is_around = kind == "around_call"
     yields = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
@@ -69,7 +78,7 @@ def _declare(kind: str, function: Callable[..., object]) -> None:
         raise TypeError(f"a function with @{kind} must not use yield: its body would never run")
     arguments, expected = ([None], "one argument, the event") if is_around else ([], "no arguments")
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*arguments)
+        read_signature(function).bind(*arguments)
     except TypeError:
         raise TypeError(f"@{kind} requires a function that takes {expected}") from None
     except ValueError:  # written in C, without a signature
