@@ -40,7 +40,7 @@ from serfmp.handlers.host_clients import HostClients
 from serfmp.handlers.interruption import raise_interrupted
 from serfmp.handlers.loading import Code
 from serfmp.handlers.tracebacks import format_exception
-from serfmp.system.signal_mask import unblock_signal
+from serfmp.system.signal_mask import reset_in_forks, unblock_signal
 from serfmp.wire.address import to_text
 from serfmp.wire.host_protocol import HAS_TASKS, HAS_THREADS, IS_LAST, VERSION, WAS_INTERRUPTED, Call, Setup
 
@@ -100,6 +100,8 @@ class _Host:
         """Whether a failed call left a thread running. Threads cannot be killed, so this process must then exit."""
         sys.argv[:] = [module]
         signal.signal(signal.SIGTERM, self._on_signal)
+        # `multiprocessing` ends its processes with SIGTERM, and then waits for them.
+        reset_in_forks(signal.SIGTERM, self._on_signal)
 
     def start(self) -> bool:
         """Import the module, run the `host_start` hooks, and notify the worker. Return whether startup succeeded."""
@@ -268,7 +270,7 @@ class _Host:
         return 128 + signal.SIGTERM if isinstance(error, Interrupted) else 1, f"raised {type(error).__name__}"
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        # A process that the handler has forked dies as it would without this host.
+        # C code can fork without running Python's fork hooks.
         if self._is_idle or os.getpid() != self._pid:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
