@@ -2,7 +2,8 @@
 
 Most subprocesses share the host's process group, so they are told apart by start time. Descendants belong to the same
 call as their parent. For example, if an earlier call started a server, the server's new children still belong to that
-earlier call.
+earlier call. The fork server and the resource tracker of `multiprocessing` serve all calls, so they count as part of
+the host.
 
 Windows has no signal that asks a program to end. There, `terminate_host` kills the handler process with all its
 subprocesses, and `list_programs` returns an empty list.
@@ -16,7 +17,8 @@ import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from serfmp.system import BACK_END
 from serfmp.system.host import read_stat
@@ -29,6 +31,9 @@ Moment = tuple[float, int]
 
 Reading = tuple[float, bytes]
 """A raw `StartClock` sample: the time and, on Linux, the text of `/proc/loadavg`, which ends with the newest pid."""
+
+_SERVERS: Final = (b"from multiprocessing.forkserver import ", b"from multiprocessing.resource_tracker import ")
+"""Parts of the command lines of the processes that `multiprocessing` starts on first use, and keeps."""
 
 
 class Program(NamedTuple):
@@ -120,6 +125,11 @@ else:
             with suppress(OSError):
                 if pid != host.pid and (process := _describe(pid)):
                     processes[pid] = process
+        # Only the oldest ancestors: the children of a fork server have its command line.
+        for pid in [pid for pid, process in processes.items() if process.parent not in processes]:
+            command = _read_command(pid)
+            if any(part in command for part in _SERVERS):
+                del processes[pid]
         programs = []
         for pid in processes:
             oldest = pid
@@ -157,6 +167,12 @@ if sys.platform == "linux" and BACK_END == "linux":
         fields = read_stat(pid)
         return _Process(int(fields[4]), int(fields[22])) if fields and fields[3] != b"Z" else None
 
+    def _read_command(pid: int) -> bytes:
+        try:
+            return Path(f"/proc/{pid}/cmdline").read_bytes()
+        except OSError:
+            return b""
+
 else:
     import psutil
 
@@ -167,3 +183,9 @@ else:
             return None if is_zombie else _Process(process.ppid(), process.create_time())
         except psutil.Error:
             return None
+
+    def _read_command(pid: int) -> bytes:
+        try:
+            return os.fsencode(" ".join(psutil.Process(pid).cmdline()))
+        except (psutil.Error, OSError):
+            return b""
