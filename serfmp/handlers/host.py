@@ -228,7 +228,7 @@ class _Host:
         """Cancel the tasks that a failed call started. Return False if any of its tasks or threads is still running."""
         threads = [thread for thread in threading.enumerate() if thread not in earlier]
         if self._loop:
-            if not self._loop.cancel():
+            if not self._loop.cancel(awaits_programs=self._was_interrupted):
                 return False
             # The loop knows whether its own threads are at work.
             threads = [thread for thread in threads if not self._loop.owns(thread)]

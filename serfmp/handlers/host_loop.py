@@ -86,13 +86,20 @@ class HostLoop:
         """Leave the last call's asyncio tasks running in the background."""
         self._scope.is_open = False
 
-    def cancel(self) -> bool:
-        """Cancel the tasks, timers and thread jobs that the last call started. Return False if any is still running."""
+    def cancel(self, *, awaits_programs: bool) -> bool:
+        """Cancel the tasks, timers and thread jobs that the last call started. Return False if any is still running.
+
+        With `awaits_programs`, also wait for its asyncio subprocesses. The worker has sent them SIGTERM, and the
+        exit of this process would close their pipes, so that SIGPIPE would end their cleanup.
+        """
         scope = self._scope
         if not scope.is_open:  # a blocking call has failed
             return True
         try:
-            return self.run(scope.cancel())
+            has_ended = self.run(scope.cancel())
+            if awaits_programs:
+                self.run(scope.await_programs())
+            return has_ended
         finally:
             self.keep()
 

@@ -17,6 +17,9 @@ from weakref import WeakSet
 CANCEL_TIME: Final = 2.0
 """Seconds to wait for cancelled tasks to finish."""
 
+POLL_TIME: Final = 0.02
+"""Seconds between checks of whether an interrupted call's subprocesses have exited."""
+
 THREAD_NAME: Final = "asyncio"
 """Name prefix of the threads behind `asyncio.to_thread`."""
 
@@ -32,6 +35,17 @@ class Scope:
         self.is_open = True
         self._started: WeakSet[Any] | None = None
         """The tasks, timers and thread jobs that the call started. Created lazily, because most calls start nothing."""
+        self._programs: list[asyncio.SubprocessTransport] = []
+
+    def add_program(self, transport: asyncio.SubprocessTransport) -> None:
+        """Track a subprocess, unless the scope is closed."""
+        if self.is_open:
+            self._programs = [one for one in (*self._programs, transport) if one.get_returncode() is None]
+
+    async def await_programs(self) -> None:
+        """Wait until the tracked subprocesses have exited."""
+        while any(one.get_returncode() is None for one in self._programs):  # noqa: ASYNC110  transports have no event
+            await asyncio.sleep(POLL_TIME)
 
     def add(self, started: object) -> None:
         """Track a task, timer or thread job, unless the scope is closed."""
@@ -88,6 +102,8 @@ def track_everything(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLo
         return _track(call_at(*arguments, **options))
 
     with suppress(AttributeError):  # the module has chosen a loop that is written in C
+        for name in ("subprocess_exec", "subprocess_shell"):
+            setattr(loop, name, _tracking_programs(getattr(loop, name)))
         loop.call_at = tracked_call_at  # type: ignore[method-assign, assignment]
     return loop
 
@@ -119,6 +135,16 @@ def _track(started: _T) -> _T:
     if scope := _scope.get():
         scope.add(started)
     return started
+
+
+def _tracking_programs(start: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    async def tracked_start(*arguments: Any, **options: Any) -> Any:
+        transport, protocol = await start(*arguments, **options)
+        if scope := _scope.get():
+            scope.add_program(transport)
+        return transport, protocol
+
+    return tracked_start
 
 
 class _TaskFactory:
