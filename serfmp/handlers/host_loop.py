@@ -6,6 +6,7 @@ This module is imported only for the first `async` function, because asyncio tak
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import warnings
 from collections.abc import Awaitable
@@ -51,6 +52,8 @@ class HostLoop:
         if not self._is_watching:
             self._is_watching = True
             self._loop.add_reader(self._channel.descriptor, self._on_readable)
+            # uvloop makes it non-blocking, so that writes would fail whenever the worker falls behind.
+            os.set_blocking(self._channel.descriptor, True)
         self._has_message = False
         while not self._has_message:  # users' code may stop the loop too
             self._loop.run_forever()
