@@ -43,6 +43,8 @@ class Program(NamedTuple):
     origin: Moment
     """The start time of this process's oldest ancestor below the handler process (possibly itself)."""
     group: int
+    is_worker: bool = False
+    """Whether `multiprocessing` started that ancestor with the spawn or forkserver method."""
 
 
 class _Process(NamedTuple):
@@ -137,7 +139,8 @@ else:
                 if processes[oldest].parent not in processes:
                     break
                 oldest = processes[oldest].parent
-            programs.append(Program(pid, (processes[oldest].start, oldest), members[pid]))
+            is_worker = b"from multiprocessing." in _read_command(oldest)
+            programs.append(Program(pid, (processes[oldest].start, oldest), members[pid], is_worker))
         return programs
 
     def is_running(program: Program, /) -> bool:

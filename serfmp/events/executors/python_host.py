@@ -205,7 +205,9 @@ class HostProcess:
             interruption = self._interruption = Interruption(self.group, to_moment(self._began), reason)
             programs = list_programs(self.group)
             started = interruption.programs = list(filter(interruption.includes, programs))
-            interruption.spares_host = self._policy.shares_host or len(started) < len(programs)
+            # A process pool that loses a worker is broken for all later calls.
+            has_others = len(started) < len(programs) and not any(program.is_worker for program in started)
+            interruption.spares_host = self._policy.shares_host or has_others
             # The host first: otherwise the function could see its program end, and go on to its next step.
             self._log_signal(interruption, terminate_host(self.group))
             signal_programs(started, kills=False)
