@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from serfmp.cli.agent_config import configure, import_handlers
@@ -44,9 +44,11 @@ def check_configuration(
         tell(f"==> Warning: {visible(text)}")
 
     is_unit = dev_defaults is None and means_unit(paths, has_flags=bool(values or errors))
+    variables: dict[str, str] = {}
     if is_unit:
         tell(f"==> Checking {CONFIGURATION_DIRECTORY}, as read by {NAME}")
-        source = ConfigSource([CONFIGURATION_DIRECTORY], values, errors, enter_unit(warn))
+        variables = enter_unit(warn)
+        source = ConfigSource([CONFIGURATION_DIRECTORY], values, errors, variables)
     else:
         may_mean_unit = not paths and dev_defaults is None and "CONFIGURATION_DIRECTORY" not in os.environ
         if may_mean_unit and has_configuration():
@@ -54,13 +56,16 @@ def check_configuration(
             warn(f"an agent with these flags and variables would not read {CONFIGURATION_DIRECTORY}; {remedy}")
         source = ConfigSource(paths, values, errors, dev_defaults=dev_defaults)
     remove_secrets(os.environ)
-    _print_configuration(source, [CONFIGURATION_DIRECTORY] if is_unit else paths, form, is_unit=is_unit)
+    _print_configuration(source, [CONFIGURATION_DIRECTORY] if is_unit else paths, form, variables, is_unit=is_unit)
 
 
-def _print_configuration(source: ConfigSource, paths: Sequence[str], form: str, *, is_unit: bool) -> None:
+def _print_configuration(
+    source: ConfigSource, paths: Sequence[str], form: str, variables: Mapping[str, str], *, is_unit: bool
+) -> None:
     """Print the configuration that an agent would start with. Raise `UserError` if it is invalid.
 
     A busy port or missing handler executable causes only a warning, since it may be fixed before the agent starts.
+    `variables` are those of the systemd unit, which Python handlers may need for their import.
     """
     warn = complain if form == "json" else say
     findings: list[Finding] = []
@@ -69,6 +74,8 @@ def _print_configuration(source: ConfigSource, paths: Sequence[str], form: str, 
         findings.extend(_diagnose(config, is_unit=is_unit))  # first, because it needs root
         user = find_user_for_imports(paths, config)
         unit.become(user)
+        os.environ.update(variables)  # only now, so that no program gets them as root
+        remove_secrets(os.environ)
         try:
             return import_handlers(config, warnings)
         except UserError as error:
