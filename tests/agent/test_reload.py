@@ -249,4 +249,5 @@ def test_reloads_and_kills_under_load_handle_each_event_exactly_once(launch: Lau
     eventually(
         lambda: missing() <= agent.log().count("was interrupted"), DEADLINE_S, "only interrupted runs are missing"
     )
-    assert [len(lines(path)) for path in seen] == [len(set(lines(path))) for path in seen], "none twice"
+    for handled in map(lines, seen):  # read once, because the last runs may still append
+        assert len(handled) == len(set(handled)), "none twice"
