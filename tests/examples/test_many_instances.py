@@ -209,7 +209,7 @@ def test_the_templates_of_the_examples_have_all_instances(site):
     pools = json.loads(site.render("redis-memcached/nodes.json.j2"))
     assert [len(set(pool)) for pool in pools.values()] == [len(ALL)] * 2
     config = site.render("redis-memcached/nutcracker.yml.j2")
-    site.run("nutcracker", "-c", "nutcracker.yml", "-a", "127.0.0.1", nutcracker_yml=config)
+    site.run("nutcracker", "-c", "nutcracker.yml", "-a", "127.0.0.1", "-o", "/dev/stderr", nutcracker_yml=config)
 
     def count_servers():
         with socket.create_connection(("127.0.0.1", 22222), DEADLINE_S) as connection, connection.makefile() as stats:
