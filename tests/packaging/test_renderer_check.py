@@ -41,7 +41,8 @@ def fires(host, alert, directory):
 def render_examples(host):
     """Return the output of the tutorial's template, and of those in the examples."""
     templates = "/etc/serfmp/render/*.j2 /usr/share/doc/serfmp/examples/*/*.j2"
-    return host.run(f"for file in {templates}; do DIR=. serfmp render -once -template=$file:out; cat out; done")
+    text = host.run(f"for file in {templates}; do DIR=. serfmp render -once -template=$file:out; cat out; done")
+    return re.sub(r"(?m)^@ SOA .*", "", text)  # the serial follows the clock
 
 
 @pytest.mark.timeout(900)
