@@ -26,7 +26,7 @@ from serfmp.client.environment import (
     find_token_file,
     read_environment,
 )
-from serfmp.client.errors import ClientError, ConnectError, ConnectionLostError
+from serfmp.client.errors import ClientError, ConnectionLostError
 from serfmp.client.protocol import Subscription
 from serfmp.model.rpc_commands import COMMANDS
 from serfmp.model.rpc_types import Purpose
@@ -224,12 +224,7 @@ class BaseClient:
 
     def _read_token(self) -> str:
         """Return the token for a new connection. Raise `ConnectError` if the token file is unusable."""
-        try:
-            self._auth = choose_token("", self.auth_file) or self._auth
-        except ConnectError as error:
-            # A worker that has dropped root keeps the token that root has read.
-            if not (self._auth and isinstance(error.__cause__, PermissionError)):
-                raise
+        self._auth = choose_token("", self.auth_file, self._auth) or self._auth
         return self._auth
 
     def _copy_as(self, kind: type[ClientT], lazy: bool) -> ClientT:

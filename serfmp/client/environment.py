@@ -100,14 +100,19 @@ def _read(name: str) -> str:
     return os.environ.get(name, "").strip()
 
 
-def choose_token(token: str, path: str) -> str:
-    """Return `token` if set, else the first token in the file `path`, if given. May raise `ConnectError`."""
+def choose_token(token: str, path: str, earlier: str = "") -> str:
+    """Return `token` if set, else the first token in the file `path`, if given. May raise `ConnectError`.
+
+    A worker that has dropped root keeps the `earlier` token that root has read. It may be unable to import modules.
+    """
     if token or not path:
         return token
     try:
         with open(path, "rb") as file:  # noqa: PTH123  every command imports this module, and few need pathlib
             data = file.read(_READ_SIZE)
     except OSError as error:
+        if earlier and isinstance(error, PermissionError):
+            return earlier
         from serfmp.text.redaction import redact_path
 
         shown = redact_path(path)
