@@ -53,7 +53,7 @@ class HostLoop:
             self._is_watching = True
             self._loop.add_reader(self._channel.descriptor, self._on_readable)
             # uvloop makes it non-blocking, so that writes would fail whenever the worker falls behind.
-            os.set_blocking(self._channel.descriptor, True)
+            os.set_blocking(self._channel.descriptor, True)  # type: ignore[attr-defined, unused-ignore]
         self._has_message = False
         while not self._has_message:  # users' code may stop the loop too
             self._loop.run_forever()
