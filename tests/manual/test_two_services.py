@@ -167,9 +167,9 @@ def stop_a_host_during_a_deploy(site):
     site.web3.cut_power()
     run(site.lb, find_block("guides/autoscaling.md", "serfmp rollout deploy").strip().replace("v2", "v2.1"))
 
+    first = len(site.requests)
     site.web3.boot_again()
     site.web3.run("until [ -e /run/installing ]; do sleep 0.2; done")
-    first = len(site.requests)  # the guide allows the old release until the host has drained itself
     site.web3.run("\n".join(start_hooks))
     site.await_web("v2.1 on {}")
     assert "v2 on web3" not in list_pages(site.requests[first:])
