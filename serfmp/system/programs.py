@@ -17,6 +17,7 @@ import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -127,10 +128,10 @@ else:
             with suppress(OSError):
                 if pid != host.pid and (process := _describe(pid)):
                     processes[pid] = process
+        read_command = cache(_read_command)
         # Only the oldest ancestors: the children of a fork server have its command line.
         for pid in [pid for pid, process in processes.items() if process.parent not in processes]:
-            command = _read_command(pid)
-            if any(part in command for part in _SERVERS):
+            if any(part in read_command(pid) for part in _SERVERS):
                 del processes[pid]
         programs = []
         for pid in processes:
@@ -139,7 +140,7 @@ else:
                 if processes[oldest].parent not in processes:
                     break
                 oldest = processes[oldest].parent
-            is_worker = b"from multiprocessing." in _read_command(oldest)
+            is_worker = b"from multiprocessing." in read_command(oldest)
             programs.append(Program(pid, (processes[oldest].start, oldest), members[pid], is_worker))
         return programs
 

@@ -206,8 +206,8 @@ class HostProcess:
             programs = list_programs(self.group)
             started = interruption.programs = list(filter(interruption.includes, programs))
             # A process pool that loses a worker is broken for all later calls.
-            has_others = len(started) < len(programs) and not any(program.is_worker for program in started)
-            interruption.spares_host = self._policy.shares_host or has_others
+            breaks_pool = any(program.is_worker for program in started)
+            interruption.spares_host = self._policy.shares_host or (len(started) < len(programs) and not breaks_pool)
             # The host first: otherwise the function could see its program end, and go on to its next step.
             self._log_signal(interruption, terminate_host(self.group))
             signal_programs(started, kills=False)
