@@ -24,6 +24,7 @@ class Flood(Cluster):
 
     def __init__(self, size: int, **config: Any) -> None:
         super().__init__(1, **config)
+        self.round_trip_s = ROUND_TRIP_S
         self.sent = 0
         self.waits: list[float] = []
         """Seconds until each answer."""
@@ -78,7 +79,7 @@ class Flood(Cluster):
             if isinstance(effect, Answer) and (key := (host.name, effect.request[2])) in self._unanswered:
                 self.waits.append(self.now - self._unanswered.pop(key))
                 self._ended = self.now
-                self.scheduler.after(ROUND_TRIP_S, partial(self._send_next, host))
+                self.scheduler.after(self.round_trip_s, partial(self._send_next, host))
 
     def event_delivered(self, host: SimulatedHost, consumer: str, event: Event) -> None:
         """Count user events."""

@@ -10,6 +10,11 @@ from tests.detector.rig import Rig
 from tests.harness.floods import Flood
 
 EVENT = EventRequest("load", bytes(400), coalesce=False)
+MISSED_LIMIT = pytest.mark.xfail(
+    reason="simultaneous bursts overflow the queues: see docs/internals/performance.md#event-floods",
+    raises=AssertionError,
+    strict=True,
+)
 
 
 def rig_with(peers):
@@ -85,7 +90,7 @@ def test_a_restarted_detector_answers_waiting_requests_without_sending_their_eve
     [
         (5, 1, 1, 1, 280, 0.02),
         pytest.param(2, 1, 1, 1, 2000, 0.002, marks=pytest.mark.release),
-        pytest.param(5, 5, 1, 1, 280, 1.001, marks=pytest.mark.release),
+        pytest.param(5, 5, 1, 1, 280, 1.001, marks=[pytest.mark.release, MISSED_LIMIT]),
         pytest.param(5, 1, 150, 1, 280, 1.001, marks=pytest.mark.release),
         pytest.param(9, 1, 1, 2, 500, 0.02, marks=pytest.mark.release),
         pytest.param(9, 1, 1, 16, 500, 0.02, marks=pytest.mark.release),
@@ -98,3 +103,24 @@ def test_clients_that_never_pause_reach_every_member(size, senders, clients, bud
     assert lost <= 0.001
     assert rate >= lowest_rate
     assert max(flood.waits) <= longest_wait
+
+
+@pytest.mark.long
+def test_five_hosts_that_each_offer_500_events_a_second_reach_every_member():
+    flood = Flood(5)
+    flood.round_trip_s = 1 / 500
+    flood.begin(flood.members, 8000, 400)
+    rate, lost = flood.finish()
+    assert lost <= 0.001
+    assert rate >= 280
+    assert max(flood.waits) <= 1.001
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("senders", "clients"), [(1, 6000), (5, 1)])
+def test_every_sender_warns_of_a_burst_that_backpressure_cannot_slow(senders, clients):
+    flood = Flood(5)
+    flood.begin(flood.members[:senders] * clients, 6000, 400)
+    flood.finish()
+    for host in flood.members[:senders]:
+        assert any("Event queue is full" in line for line in host.logs)
