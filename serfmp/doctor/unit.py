@@ -11,10 +11,10 @@ editing them, and root would own the files they create.
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import re
-import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -75,18 +75,7 @@ def enter_unit(warn: Callable[[str], None]) -> dict[str, str]:
     with suppress(OSError):
         # A mark before the path means that it may be missing.
         os.chdir(unit.read_property("WorkingDirectory").lstrip("!-") or "/")
-    variables = dict(unit.VARIABLES)
-    for assignment in shlex.split(unit.read_property("Environment")):
-        name, _, value = assignment.partition("=")
-        variables[name] = value
-    for line in unit.read_property("EnvironmentFiles").splitlines():
-        path, _, options = line.rpartition(" (")
-        try:
-            found = read_variables(f"-{path}" if "ignore_errors=yes" in options else path)
-        except (OSError, TextFileError) as error:
-            cause = system_error_text(error) if isinstance(error, OSError) else error.cause
-            raise UserError(f"Error reading '{path}', an EnvironmentFile of {unit.NAME}: {cause}") from None
-        variables |= {os.fsdecode(name): os.fsdecode(value) for name, value in found.items()}
+    variables = unit.VARIABLES | unit.read_environment() | _read_environment_files()
     os.environ["STATE_DIRECTORY"] = variables["STATE_DIRECTORY"]  # the default of `state_dir` is read from there
     if _has_flags():
         warn(
@@ -94,6 +83,19 @@ def enter_unit(warn: Callable[[str], None]) -> dict[str, str]:
             "from: systemctl cat serfmp"
         )
     return variables
+
+
+def _read_environment_files() -> dict[str, str]:
+    variables: dict[bytes, bytes] = {}
+    for line in unit.read_property("EnvironmentFiles").splitlines():
+        pattern, _, options = line.rpartition(" (")
+        for path in sorted(glob.glob(pattern)) or [pattern]:  # noqa: PTH207  Path.glob also matches hidden files
+            try:
+                variables |= read_variables(f"-{path}" if "ignore_errors=yes" in options else path)
+            except (OSError, TextFileError) as error:
+                cause = system_error_text(error) if isinstance(error, OSError) else error.cause
+                raise UserError(f"Error reading '{path}', an EnvironmentFile of {unit.NAME}: {cause}") from None
+    return {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
 
 
 def find_user_for_commands(paths: Sequence[str]) -> str:

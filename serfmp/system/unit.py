@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -40,6 +41,21 @@ def read_property(name: str, unit: str = NAME) -> str:
     if not Path("/run/systemd/system").is_dir() or not shutil.which("systemctl"):
         return ""
     return systemctl("show", "--value", f"--property={name}", unit=unit).strip()
+
+
+def read_environment() -> dict[str, str]:
+    """Return the variables that the agent's systemd unit sets with `Environment=`."""
+
+    def unescape(escape: re.Match[str]) -> str:
+        return escape[1] or escape[0].encode().decode("unicode_escape")
+
+    variables = {}
+    # Not `shlex`: within quotes, systemctl also escapes `$`, backticks and control characters.
+    for quoted, plain in re.findall(r'"((?:[^"\\]|\\.)*)"|([^ ]+)', read_property("Environment")):
+        assignment = plain or re.sub(r"\\(?:[0-7]{3}|[abfnrtv]|(.))", unescape, quoted)
+        name, _, value = assignment.partition("=")
+        variables[name] = value
+    return variables
 
 
 def is_running() -> bool:
