@@ -174,7 +174,8 @@ class RecordExchange:
         digest = "" if row is None else decode_cached(row.meta).get(RECORD_TAG, "")
         if not digest and name in self._copies:
             self._keep(name, NO_RECORD)
-        if digest and name not in self._copies:
+        is_first = name not in self._copies  # a copy from before a restart may be outdated, so it does not count
+        if digest and is_first:
             self._begin_with_stale(name)
         if digest == self._copies.get(name, NO_RECORD).digest:
             self._end_fetch(name)
@@ -183,7 +184,7 @@ class RecordExchange:
             self._end_question(name)
             self._fetches[name] = _Fetch(digest, unanswered=unanswered)
             self._waiting[name] = None
-            if name not in self._copies and self._members.is_there(name):
+            if is_first and self._members.is_there(name):
                 self._doubts.await_record(name, AWAITED_TIME)
 
     def _begin_with_stale(self, name: str) -> None:
