@@ -69,9 +69,9 @@ class WatchLink(Link):
         self._passing = passing
         self._changes: Subscription[_Change] | None = None
         self._all: dict[tuple[str, str], Instance] = {}
-        """All instances received from the agent, usable or not, by node and instance ID."""
-        self._unconfirmed: set[tuple[str, str]] = set()
-        """Instances seen only before the last reconnect. They are kept until the agent sends a reliable list."""
+        """All instances received on this connection, usable or not, by node and instance ID."""
+        self._earlier: dict[tuple[str, str], Instance] = {}
+        """Instances from before the last reconnect. They are kept until the agent sends a reliable list."""
         self.view = View(
             (), "the agent has not sent the instances yet, or the watch was not awaited", Freshness.UNKNOWN
         )
@@ -81,7 +81,7 @@ class WatchLink(Link):
         """Subscribe, and wait for the initial instance list."""
         body = rpc.ServiceWatch(Name=self.name)
         request: CommandCall[Subscription[_Change], object] = CommandCall("service-watch", body, make=_read_change)
-        self._changes, self._unconfirmed = client.do(request), set(self._all)
+        self._changes, self._earlier, self._all = client.do(request), self._all | self._earlier, {}
         if not client.wait(self._changes, CALL_LIMIT_S):
             raise DeadlineError(
                 f"timed out after {CALL_LIMIT_S:g} s waiting for the agent to send the instances of {self.name}"
@@ -98,15 +98,17 @@ class WatchLink(Link):
     def _apply(self, changed: list[Instance], removed: Iterable[tuple[str, str]], doubt: str, verdict: str) -> None:
         for instance in changed:
             self._all[instance.node, instance.id] = instance
-            self._unconfirmed.discard((instance.node, instance.id))
+            if instance.state is ServiceState.DRAINING:  # no partition causes that
+                self._earlier.pop((instance.node, instance.id), None)
         for key in removed:
             self._all.pop(key, None)
-        sent = [one for key, one in self._all.items() if key not in self._unconfirmed]
-        freshness = read_freshness(verdict, doubt, has_usable=_has_usable(sent))
+        freshness = read_freshness(verdict, doubt, has_usable=_has_usable(self._all.values()))
         # A last known list may have only the agent's own instance. If it is empty, the agent has checked all members.
-        if freshness is Freshness.CURRENT or (freshness is Freshness.LAST_KNOWN and not sent):
-            self._all, self._unconfirmed = {(one.node, one.id): one for one in sent}, set()
-        instances = [self._all[key] for key in sorted(self._all)]
+        if freshness is Freshness.CURRENT or (freshness is Freshness.LAST_KNOWN and not self._all):
+            self._earlier = {}
+        elif freshness is Freshness.LAST_KNOWN:
+            self._earlier = {key: one for key, one in self._earlier.items() if key not in self._all}
+        instances = [one for _, one in sorted((self._all | self._earlier).items())]
         if freshness is Freshness.UNKNOWN and _has_usable(instances):  # those of an earlier connection
             freshness = Freshness.LAST_KNOWN
         self._show(View(tuple(one for one in instances if one.state.is_usable or not self._passing), doubt, freshness))

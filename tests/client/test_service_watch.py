@@ -1,5 +1,6 @@
 """`watch_service` and `owner`."""
 
+import json
 from collections import Counter
 
 import pytest
@@ -73,6 +74,33 @@ def test_an_unknown_list_is_never_empty_and_a_known_one_outlasts_the_agent(launc
         eventually(lambda: "just started" in watch.doubt, DEADLINE_S, "the watch has reached the new agent")
         assert states(watch) == both
     assert (watch.wait(), watch.doubt) == (False, "the watch is closed")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_watch_gives_up_an_instance_for_an_unknown_answer_only_if_it_is_drained(launch, tmp_path, is_drained):
+    healthy, file = tmp_path / "healthy", tmp_path / "web.json"
+    healthy.touch()
+    file.write_text(json.dumps({"services": [{"name": "web", "port": 80, "check": {"run": f"test -e {healthy}"}}]}))
+    # The seed never answers, so the agent cannot rule out other instances.
+    extra = [f"-config-file={file}", f"-state-dir={tmp_path}/state", "-retry-join=127.0.0.1:1"]
+    agent = launch.serfmp("a", extra=extra)
+    with connect(agent) as client:
+        watch = client.watch_service("web", passing=False)
+        eventually(lambda: states(watch) == {"web": "passing"}, DEADLINE_S, "it passes", ignoring=(UnsureError,))
+        agent.kill()
+        eventually(lambda: "not connected" in watch.doubt, DEADLINE_S, "the loss is shown")
+        healthy.unlink()
+        agent = launch.serfmp("a", extra=extra, bind=agent.bind, rpc=agent.options.rpc)
+        eventually(lambda: "not connected" not in watch.doubt, DEADLINE_S, "the watch has reached the new agent")
+        assert (states(watch), watch.freshness) == ({"web": "passing"}, "last-known")
+        with connect(agent) as operator:
+            if is_drained:
+                operator.drain()
+            else:
+                agent.join(launch.serfmp("b"))
+        expected = {"web": "draining" if is_drained else "failing"}
+        eventually(lambda: states(watch) == expected, DEADLINE_S, "the watch follows the agent")
 
 
 @pytest.mark.integration
