@@ -266,7 +266,10 @@ def _wait_for_members(item: Draft, view: View) -> None:
         raise HeldError(f"{path} will not be updated for up to {timeout:g}s (join_timeout): {NOT_JOINED}")
     # The agent may have joined only a seed that has restarted too, and meet the others a moment later.
     if view.now < _joined_at(memory, view) + PARTIAL_WAIT:
-        reason = "the agent has not yet rediscovered most of its previous members"
+        reason = (
+            "the agent has not yet rediscovered most of its previous members; if they are gone, temporarily set "
+            'join_timeout = "1s" for the template and reload, or restart the renderer with -join-timeout=1s'
+        )
         raise HeldError(f"{path} will not be updated for up to {min(timeout, PARTIAL_WAIT):g}s: {reason}")
 
 
@@ -281,14 +284,15 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
     The caller runs each yielded command, and sends back an error message, or "" on success. Raise `UserError` if a
     check, write or reload fails.
     """
-    for item in drafts:
-        try:
+    try:
+        for item in drafts:
             require_evidence(item, view)
-        except HeldError:
+    except HeldError:
+        for item in drafts:  # the files wait together, not one after another
             memory = item.file.memory
             joined_at = _joined_at(memory, view) if view.has_joined else None
             item.file.remember(replace(memory, held_since=memory.held_since or view.now, joined_at=joined_at))
-            raise
+        raise
     changed = [item for item in drafts if item.new != item.old]
     members = frozenset(name for name, status in view.statuses.items() if status == "alive" and name != view.own)
     members |= view.stale
