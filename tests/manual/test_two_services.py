@@ -163,6 +163,7 @@ def stop_a_host_during_a_deploy(site):
     for host in site.webs:
         host.run("mkdir /srv/web/v2.1; echo v2.1 on $(hostname) > /srv/web/v2.1/index.html")
     site.web3.run("sed -i '2a touch /run/installing; sleep 15' /etc/serfmp/tasks/deploy*")
+    site.web3.run(find_block("guides/autoscaling.md", "cd /usr/share/doc/serfmp/examples/deploy"))
     site.web3.run(stop_hook)
     site.web3.cut_power()
     run(site.lb, find_block("guides/autoscaling.md", "serfmp rollout deploy").strip().replace("v2", "v2.1"))
