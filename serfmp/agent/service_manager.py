@@ -68,10 +68,13 @@ class ServiceManager:
         if not self._is_stopping:
             self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
-    def stopping(self, status: str) -> None:
-        """Report that the agent is stopping."""
+    def stopping(self, status: str, seconds: float) -> None:
+        """Report that the agent is stopping, and may need `seconds` even if `TimeoutStopSec=` is shorter.
+
+        systemd 236 and later extend their timeout. They never shorten it.
+        """
         self._is_stopping = True
-        self._send(f"STOPPING=1\nSTATUS={status}")
+        self._send(f"STOPPING=1\nSTATUS={status}\nEXTEND_TIMEOUT_USEC={int(seconds * 1e6)}")
 
     def start_watchdog(self, is_alive: Callable[[], bool]) -> None:
         """Send `WATCHDOG=1` periodically as long as `is_alive()` returns True."""

@@ -40,7 +40,7 @@ from serfmp.errors import UserError, system_error_text
 from serfmp.features import needs_first_worker
 from serfmp.model.questions import Body, Callback, DumpMetrics, ReloadConfig, Reloaded, ShowConfig
 from serfmp.model.requests import AddressRequest, JoinRequest, LeaveRequest
-from serfmp.process import frames
+from serfmp.process import frames, stop_times
 from serfmp.process.loop import Loop
 from serfmp.process.resources import describe_shortage, descriptor_warning
 from serfmp.system.children import KILL, become_subreaper
@@ -72,9 +72,6 @@ The `timeout(1)` command and some shells signal both a process and its process g
 
 START_POLL: Final = 0.05
 """Seconds between checks whether startup is complete, while a requested reload waits for it."""
-
-LEAVE_MARGIN: Final = 3.0
-"""Extra seconds for a leave, beyond two broadcast timeouts, to cover gossip propagation and a detector restart."""
 
 
 def run_agent(config: AgentConfig, source: ConfigSource, early: EarlySockets, store: SocketStore) -> int:
@@ -305,9 +302,13 @@ class Supervisor:
         self._is_running = True
         self._retry_join.start()
         self.service.ready(self.config)
-        self.service.start_watchdog(lambda: not self.processes.watchdog.find_unkillable(self.loop.clock()))
+        self.service.start_watchdog(self._is_alive)
         if self._reload_after_start:
             self._on_hangup()
+
+    def _is_alive(self) -> bool:
+        # Heartbeats are not read during a shutdown, which has its own deadline.
+        return self.processes.is_stopping or not self.processes.watchdog.find_unkillable(self.loop.clock())
 
     # --- frames of other processes ------------------------------------------------------------------------------------
 
@@ -369,12 +370,12 @@ class Supervisor:
 
     def _leave(self) -> None:
         self.terminal.output("Gracefully shutting down agent...")
-        self.service.stopping("Leaving the cluster")
+        limit = stop_times.leave_limit(self.config.broadcast_timeout)
+        self.service.stopping("Leaving the cluster", limit + stop_times.MARGIN)
         self.log("INFO", "requesting graceful leave from Serf")
         self._is_leaving = True
         self._retry_join.stop()
         self.processes.ask("detector", LeaveRequest(), self._on_left)
-        limit = 2 * self.config.broadcast_timeout + LEAVE_MARGIN
         self.loop.call_later(limit, lambda: self._on_leave_timeout(limit))
 
     def _on_left(self, _value: None, error: str) -> None:
@@ -395,7 +396,7 @@ class Supervisor:
         self._exit_code = exit_code
         self._retry_join.stop()
         self.terminal.release()
-        self.service.stopping("Shutting down")
+        self.service.stopping("Shutting down", stop_times.exit_limit(self.config.script_grace))
         self.log("INFO", "requesting serf shutdown")
         if exit_code not in {0, EXIT_RESTART}:
             self.log_hub.write("WARN", "serf", "Shutdown without a Leave")
@@ -411,8 +412,8 @@ class Supervisor:
         self._binder.close()
         if self._runtime is not None:
             self._runtime.release()
-        self.terminal.drain(1.0)
-        self._errors.drain(1.0)
+        self.terminal.drain(stop_times.OUTPUT_TIME)
+        self._errors.drain(stop_times.OUTPUT_TIME)
         return self._exit_code
 
     # --- signals ------------------------------------------------------------------------------------------------------

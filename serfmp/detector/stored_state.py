@@ -40,6 +40,8 @@ class StoredState:
         self._is_writing = False
         self._waiting: list[Callable[[str], None]] = []
         """Callbacks to call when the next write of the file finishes."""
+        self._writing_for: list[Callable[[str], None]] = []
+        """Callbacks to call when the write in progress finishes."""
         self._timer = NO_TIMER
         self._next_write = -math.inf
 
@@ -58,6 +60,15 @@ class StoredState:
         self._is_outdated = True
         self._plan()
 
+    def flush(self, done: Callable[[], None]) -> None:
+        """Call `done` once the changes so far are on disk, or their write has failed."""
+        if self._is_outdated:
+            self.store(lambda _error: done())
+        elif self._is_writing:
+            self._writing_for.append(lambda _error: done())
+        else:
+            done()
+
     def _plan(self) -> None:
         if self._is_writing or not self._is_outdated:
             return
@@ -68,11 +79,12 @@ class StoredState:
             self._timer = self._context.timers.at(max(self._next_write, self._context.now), self._write)
 
     def _write(self) -> None:
-        waiting, self._waiting = self._waiting, []
+        self._writing_for, self._waiting = self._waiting, []
         self._is_writing, self._is_outdated = True, False
-        self._context.effects.append(StoreState(self._name, self._encode(), lambda error: self._end(waiting, error)))
+        self._context.effects.append(StoreState(self._name, self._encode(), self._end))
 
-    def _end(self, waiting: list[Callable[[str], None]], error: str) -> None:
+    def _end(self, error: str) -> None:
+        waiting, self._writing_for = self._writing_for, []
         if error:
             # On a frozen disk, callers that wait for the next write would wait for a second timeout.
             waiting, self._waiting, self._is_outdated = waiting + self._waiting, [], True

@@ -108,7 +108,7 @@ def test_a_full_or_missing_socket_never_blocks(manager: Manager) -> None:
     assert service.watchdog_period == 5.0
 
     def send(status: str) -> None:
-        service.stopping(status)
+        service.stopping(status, 1.5)
         loop.call_soon(lambda: None)
         loop.run_once()
 
@@ -119,7 +119,7 @@ def test_a_full_or_missing_socket_never_blocks(manager: Manager) -> None:
     def last() -> bool:
         loop.call_soon(lambda: None)
         loop.run_once()
-        return manager.look()[-1].endswith("STATUS=1999")
+        return manager.look()[-1].endswith("STATUS=1999\nEXTEND_TIMEOUT_USEC=1500000")
 
     eventually(last, DEADLINE_S, "the last message comes")
     assert logged == []
@@ -205,7 +205,7 @@ def test_a_reload_that_ends_after_the_stop_began_reports_nothing(manager: Manage
     loop = Loop()
     service = ServiceManager(loop, {"NOTIFY_SOCKET": manager.address}, lambda _level, _text: None)
     service.reloading()
-    service.stopping("Shutting down")
+    service.stopping("Shutting down", 1.0)
     service.ready(AgentConfig("n"))
     loop.call_soon(lambda: None)
     loop.run_once()

@@ -48,6 +48,11 @@ def environment(directory: Path) -> Mapping[str, str]:
     }
 
 
+def slow_disk_environment(seconds: float) -> dict[str, str]:
+    """Return the variables with which each `fsync` of an agent takes so many seconds."""
+    return {"SERFMP_FSYNC_DELAY": str(seconds), "PYTHONPATH": os.pathsep.join([str(INJECTED), str(ROOT)])}
+
+
 def step_clock(seconds: float, pids: Iterable[int], directory: Path) -> None:
     """Let the wall clock of these processes differ from the real one by so many seconds."""
     (directory / "fault").write_text(f"clock {seconds}", encoding="ascii")

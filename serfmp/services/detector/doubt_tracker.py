@@ -85,7 +85,7 @@ class DoubtTracker:
         self._next_store = self._store_at = -math.inf
         self._has_warned, self._has_exchanged = False, core.standing.has_met_peer
         is_stored = config.has_state_dir and config.last_list_timeout
-        self._file = StoredState(context, LISTS_FILE, self._encode) if is_stored else None
+        self.file = StoredState(context, LISTS_FILE, self._encode) if is_stored else None
         core.hooks.on_verdict(self._note_verdict)
         self.peak = Peak(config.last_list_timeout, self._changed.add)
         self.completeness = Completeness(Doubt.JOINING)
@@ -282,14 +282,14 @@ class DoubtTracker:
 
     def _plan_store(self, delay: float) -> None:
         due = max(self._context.now + delay, self._next_store)
-        if self._file is not None and (self._store_timer.callback is None or due < self._store_at):
+        if self.file is not None and (self._store_timer.callback is None or due < self._store_at):
             self._store_timer.cancel()
             self._store_at, self._store_timer = due, self._context.timers.at(due, self._store)
 
     def _store(self) -> None:
         # An agent that has met no peer has nothing to add, and a missing file lets the next agent use its snapshot.
-        if self._file is not None and (self._standing.has_met_peer or self._had_cluster):
-            self._file.mark_changed()
+        if self.file is not None and (self._standing.has_met_peer or self._had_cluster):
+            self.file.mark_changed()
         members = self._members
         record_bytes = sum(map(len, members.records.values()))
         self._next_store = self._context.now + members.size() / MEMBERS_PER_SECOND + record_bytes / RECORD_RATE

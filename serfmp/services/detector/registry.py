@@ -72,11 +72,11 @@ class Registry:
         self._heartbeats: dict[str, float] = {}
         """When this detector process last received a heartbeat, by check ID. Checks without one yet are absent."""
         self._timer = NO_TIMER
-        self._file = StoredState(context, REGISTRATIONS_FILE, self._encode)
+        self.file = StoredState(context, REGISTRATIONS_FILE, self._encode)
         if file:
             self._restore(file)
         elif saved.services is not None:  # the killed detector may have changed only the journal
-            self._file.mark_changed()
+            self.file.mark_changed()
         if saved.services is None:  # a later detector has them in the journal, with the changes by reloads
             self.configure(context.config.heartbeat_services)
         self._finish()
@@ -124,7 +124,7 @@ class Registry:
         is_frequent = isinstance(request, requests.HeartbeatRequest)
         # A program that reconnects changes nothing. An error would end its session, and with it a maintenance.
         is_session = isinstance(request, requests.RegisterRequest) and request.registration.lease > 0
-        if is_frequent or (before == self.rows and (is_session or not self._file.error)):
+        if is_frequent or (before == self.rows and (is_session or not self.file.error)):
             self._context.effects.append(Answer(id, None))
             return
 
@@ -132,7 +132,7 @@ class Registry:
             failure = f"{requests.NOT_STORED}: cannot write to state_dir: {error}"
             self._context.effects.append(Answer(id, None, failure if error else ""))
 
-        self._file.store(answer)
+        self.file.store(answer)
 
     def heartbeat_ages(self) -> dict[str, float]:
         """Return the seconds since the last heartbeat, for each check that has had one."""
@@ -284,7 +284,7 @@ class Registry:
         context.effects.append(RowChanged(REGISTRATIONS_TABLE, id, row))
         context.gauge("serfmp.registrations", len(self.rows))
         if self.instances.get(id) != shown:  # otherwise only a heartbeat's text, or a change that a request stores
-            self._file.mark_changed()
+            self.file.mark_changed()
             self._has_changed = True
 
     # --- deadlines ----------------------------------------------------------------------------------------------------
@@ -371,7 +371,7 @@ class Registry:
                 row = replace(row, checks=tuple(down))
             self._put(id, row)
             self._start_deadlines(row.checks)
-        self._file.mark_changed()
+        self.file.mark_changed()
 
 
 def _make_storable(text: str) -> str:

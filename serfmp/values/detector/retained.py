@@ -86,6 +86,7 @@ class RetainedValues(DetectorPart):
             AwaitValueRequest: self._confirmations.request,
             HandledValuesRequest: self._note_handled,
         }
+        self.files = [self._writes.file]
         self.tables = {VALUES_TABLE: lambda: self.map.entries, VALUES_DOUBT_TABLE: lambda: {"": self.doubt}}
 
     @staticmethod

@@ -34,7 +34,7 @@ class HandledFile:
         self._inherited: list[Digests] = []
         self._old_files: list[StateFile] = []
         self._file = StateFile(child, FILE, version=1)
-        self._is_unreadable = self._is_unsaved = False
+        self._is_unreadable = self._is_unsaved = self._awaits_retry = False
         self.is_loaded = self.is_saving = False
         list_state_files(child, f"{FILE}-", lambda names, _error: self._load_old(names or []))
 
@@ -70,20 +70,21 @@ class HandledFile:
         """Write the file, now or after the write in progress."""
         # `StateFile` also merges writes, but only of encoded contents. That would encode the file for each run.
         self._is_unsaved = self.is_saving
-        if not (self.is_saving or self._is_unreadable):
+        if not (self.is_saving or self._awaits_retry or self._is_unreadable):
             self.is_saving = True
             self._file.save(pack(self._handled.digests), self._on_saved)
 
     def _on_saved(self, error: str) -> None:
+        self.is_saving = False
         if error:
+            self._awaits_retry = True
             self._child.loop.call_later(SAVE_RETRY, self._retry)
             return
-        self.is_saving = False
         while self._old_files:
             self._old_files.pop().remove(lambda _error: None)
         if self._is_unsaved:
             self.save()
 
     def _retry(self) -> None:
-        self.is_saving = False
+        self._awaits_retry = False
         self.save()

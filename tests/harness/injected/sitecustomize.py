@@ -8,6 +8,8 @@ contains the fault:
 * `memory`: use all address space that the process may have, then continue.
 * `clock SECONDS`: shift the wall clock of the process.
 
+With SERFMP_FSYNC_DELAY, each `os.fsync` takes so many seconds longer.
+
 With SERFMP_SYSTEM=posix it also takes away what macOS lacks. See `without_linux.py`.
 """
 
@@ -24,6 +26,7 @@ HELD: list[bytearray] = []
 
 
 WALL_CLOCK = time.time
+FSYNC = os.fsync
 
 CLOCK_STEP = [0.0]
 """Seconds by which the wall clock is shifted."""
@@ -54,6 +57,14 @@ def _fail(_number: int, _frame: FrameType | None) -> None:
         while True:  # until MemoryError, which the main thread gets
             HELD.append(bytearray(CHUNK))
 
+
+def _fsync_slowly(descriptor: int) -> None:
+    time.sleep(float(os.environ["SERFMP_FSYNC_DELAY"]))
+    FSYNC(descriptor)
+
+
+if "SERFMP_FSYNC_DELAY" in os.environ:
+    os.fsync = _fsync_slowly
 
 if "SERFMP_FAULT" in os.environ:
     signal.signal(signal.SIGRTMIN, _fail)
