@@ -1,5 +1,7 @@
 """The record of a kept release, and when it is stored."""
 
+import json
+
 import pytest
 from msgspec.structs import replace
 
@@ -17,6 +19,10 @@ from tests.rollout.world import KEEP, Operator, fail_handlers, plan_for
 
 RELEASE = KeptRelease(name="deploy", payload=b"v2", id="0000000a", serial=7)
 LATER_RUN = RunEntry(plan_for(Operator("a").world, 11).task, {RunState.OK: 1}, True)
+
+
+def test_scripts_can_read_the_payload_of_a_desired_release():
+    assert (key_of("deploy"), json.loads(encode_release(RELEASE))["payload"]) == ("serfmp/release/deploy", "v2")
 
 
 @pytest.mark.parametrize("name", ["deploy", "a b", "..", "a/b", "-x", "ü\udcff", "x" * 64])
