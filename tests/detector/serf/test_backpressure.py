@@ -1,5 +1,7 @@
 """Backpressure: which answers wait, for how long, and that floods arrive."""
 
+import re
+
 import pytest
 
 from serfmp.detector.effects import Count
@@ -7,14 +9,10 @@ from serfmp.detector.journal import Recovered
 from serfmp.model.requests import CoordinateRequest, EventRequest
 from serfmp.wire.serf_messages import UserEvent
 from tests.detector.rig import Rig
+from tests.harness.agents import ROOT
 from tests.harness.floods import Flood
 
 EVENT = EventRequest("load", bytes(400), coalesce=False)
-MISSED_LIMIT = pytest.mark.xfail(
-    reason="simultaneous bursts overflow the queues: see docs/internals/performance.md#event-floods",
-    raises=AssertionError,
-    strict=True,
-)
 
 
 def rig_with(peers):
@@ -90,7 +88,6 @@ def test_a_restarted_detector_answers_waiting_requests_without_sending_their_eve
     [
         (5, 1, 1, 1, 280, 0.02),
         pytest.param(2, 1, 1, 1, 2000, 0.002, marks=pytest.mark.release),
-        pytest.param(5, 5, 1, 1, 280, 1.001, marks=[pytest.mark.release, MISSED_LIMIT]),
         pytest.param(5, 1, 150, 1, 280, 1.001, marks=pytest.mark.release),
         pytest.param(9, 1, 1, 2, 500, 0.02, marks=pytest.mark.release),
         pytest.param(9, 1, 1, 16, 500, 0.02, marks=pytest.mark.release),
@@ -103,6 +100,19 @@ def test_clients_that_never_pause_reach_every_member(size, senders, clients, bud
     assert lost <= 0.001
     assert rate >= lowest_rate
     assert max(flood.waits) <= longest_wait
+
+
+@pytest.mark.long
+@pytest.mark.release
+def test_five_hosts_that_each_offer_2500_events_a_second_lose_no_more_than_documented():
+    flood = Flood(5)
+    flood.begin(flood.members, 8000, 400)
+    rate, lost = flood.finish()
+    page = (ROOT / "docs/internals/performance.md").read_text()
+    (documented,) = re.findall(r"the worst member misses ([\d.]+) % of 8,000", page)
+    assert round(100 * lost, 2) <= float(documented)
+    assert rate >= 280
+    assert max(flood.waits) <= 1.001
 
 
 @pytest.mark.long
