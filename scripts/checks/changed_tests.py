@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-ROOT: Final = Path(__file__).parents[1]
+ROOT: Final = Path(__file__).parents[2]
 
 IMPORT: Final = re.compile(r"^ *(?:from ((?:serfmp|tests)[\w.]*) import (\([^)]*\)|.*)|import ([\w.]+))", re.MULTILINE)
 
@@ -99,6 +99,8 @@ def find_affected(changed: Collection[str], sources: Mapping[str, str]) -> list[
 
 def find_nearby(changed: Collection[str], sources: Collection[str]) -> list[str]:
     """Return the edited test files, and those that mirror an edited module."""
+    # The tests of scripts are in one folder. Each is named after a module, or after a package that has a `__main__`.
+    changed = [re.sub(r"^scripts/(?:\w+/)??(\w+)(?:/__main__)?\.py$", r"scripts/\1.py", path) for path in changed]
     mirrors = (
         re.sub(r"^(?:serfmp|scripts)/((?:.*/)?)(\w+\.py)$", rf"{folder}/\1test_\2", path)
         for path in changed

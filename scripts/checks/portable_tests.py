@@ -25,7 +25,7 @@ def main() -> int:
         "not (linux or root or quiet or release or soak)",
         *sys.argv[1:],
     ]
-    return subprocess.call(command, cwd=Path(__file__).parents[1])
+    return subprocess.call(command, cwd=Path(__file__).parents[2])
 
 
 if __name__ == "__main__":

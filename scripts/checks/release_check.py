@@ -19,7 +19,7 @@ import tomllib
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path(__file__).parents[1]
+ROOT: Final = Path(__file__).parents[2]
 
 RELEASES: Final = {
     "0.1.0": "956f734",
@@ -142,7 +142,7 @@ def has_test(directory: Path, test: str) -> bool:
 
 def main() -> int:
     """Return the exit code of pytest."""
-    parser = argparse.ArgumentParser(prog="python -m scripts.release_check", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m scripts.checks.release_check", description=__doc__)
     parser.add_argument("--release", choices=RELEASES, default=[*RELEASES][-1], help="default: the last one")
     parser.add_argument("--all", action="store_true", help="also the tests that take minutes, as before a release")
     parser.add_argument("-k", default="", metavar="EXPRESSION", help="only these tests, as for pytest")

@@ -38,7 +38,7 @@ step() {
     rm -f "$log.ok"
     {
         # The plugin writes the failed tests to this file, quoted for the shell.
-        export PYTEST_PLUGINS=scripts.step_plugin SERFMP_FAILED_TESTS="$log.failed"
+        export PYTEST_PLUGINS=scripts.checks.step_plugin SERFMP_FAILED_TESTS="$log.failed"
         # Pytest exits with 5 if it has no test to run.
         if "$@" 2>&1 || { [ $? -eq 5 ] && [ -n "${allows_no_tests-}" ]; }; then : >"$log.ok"; fi
     } | tee "$log"

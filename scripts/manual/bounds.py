@@ -1,10 +1,10 @@
 """Writes the pages of limits.
 
 docs/internals/bounds.md has all limits, and the memory that they allow each process. docs/reference/limits.md has
-those that `scripts/operator_limits.py` selects.
+those that `scripts/manual/operator_limits.py` selects.
 
-    .venv/bin/python -m scripts.bounds --write    # after a change of a limit
-    .venv/bin/python -m scripts.bounds --check    # exit code 1 if a page is out of date, or a limit is not declared
+    .venv/bin/python -m scripts.manual.bounds --write    # after a change of a limit
+    .venv/bin/python -m scripts.manual.bounds --check    # exit code 1 if a page is out of date or a limit is undeclared
 
 Each limit is declared at its constant, with `serfmp.bound.Bound`.
 """
@@ -25,10 +25,10 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
-from scripts.operator_limits import TOPICS
+from scripts.manual.operator_limits import TOPICS
 from serfmp.bound import Bound
 
-ROOT: Final = Path(__file__).resolve().parent.parent
+ROOT: Final = Path(__file__).resolve().parents[2]
 MIB: Final = 1024 * 1024
 PROCESSES: Final = {
     "every process": ("process",),
@@ -89,7 +89,7 @@ LOOKS_LIKE_LIMIT: Final = re.compile(
 OPERATOR_INTRODUCTION: Final = """\
 # Limits
 
-<!-- Written by scripts/bounds.py from the constants: change those, not this page. -->
+<!-- Written by scripts/manual/bounds.py from the constants: change those, not this page. -->
 
 This page lists the limits you may hit in normal use, and what happens when you exceed them. A name in parentheses
 is the [metric](metrics.md) that counts occurrences. [All limits](../internals/bounds.md) adds the internal ones.
@@ -98,7 +98,7 @@ To plan memory and cluster size, see [sizing](../concepts/sizing.md)."""
 INTRODUCTION: Final = """\
 # All limits
 
-<!-- Written by scripts/bounds.py from the constants: change those, not this page. -->
+<!-- Written by scripts/manual/bounds.py from the constants: change those, not this page. -->
 
 Everything that an agent stores or queues has a limit. This page lists all of them by process, for contributors
 and security reviewers. The [reference](../reference/limits.md) has those that operators meet.
@@ -269,7 +269,7 @@ def main() -> int:
         if should_write:
             page.write_text(text)
         elif not page.exists() or page.read_text() != text:
-            found.append(f"{name} is out of date: run .venv/bin/python -m scripts.bounds --write")
+            found.append(f"{name} is out of date: run .venv/bin/python -m scripts.manual.bounds --write")
     print("\n".join(found), end="\n" if found else "")
     return bool(found)
 

@@ -1,7 +1,7 @@
 """Writes docs/reference/commands.md from the help of the commands.
 
-.venv/bin/python -m scripts.command_reference            # after a change of a command, a flag or a setting
-.venv/bin/python -m scripts.command_reference --check    # exit code 1 if the page is not current
+.venv/bin/python -m scripts.manual.command_reference            # after a change of a command, a flag or a setting
+.venv/bin/python -m scripts.manual.command_reference --check    # exit code 1 if the page is not current
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from serfmp.cli.command import Command
 from serfmp.cli.commands.help import rpc
 from serfmp.config.settings import SETTINGS
 
-PAGE: Final = Path(__file__).resolve().parent.parent / "docs/reference/commands.md"
+PAGE: Final = Path(__file__).resolve().parents[2] / "docs/reference/commands.md"
 
 INTRODUCTION: Final = """\
 # Commands
 
-<!-- Written by scripts/command_reference.py -->
+<!-- Written by scripts/manual/command_reference.py -->
 
 This page lists all commands with their flags. `serfmp help COMMAND` prints the same text.
 
@@ -81,4 +81,4 @@ if __name__ == "__main__":
     if "--check" not in sys.argv:
         PAGE.write_text(page(), encoding="utf-8")
     elif PAGE.read_text(encoding="utf-8") != page():
-        sys.exit("docs/reference/commands.md is not current: run .venv/bin/python -m scripts.command_reference")
+        sys.exit("docs/reference/commands.md is not current: run .venv/bin/python -m scripts.manual.command_reference")

@@ -1,4 +1,4 @@
-"""The limits that an operator can meet in ordinary use, from which `scripts/bounds.py` writes their page."""
+"""The limits that an operator can meet in ordinary use, from which `scripts/manual/bounds.py` writes their page."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Writes the table of settings in docs/reference/configuration.md from `serfmp/config/settings.py`.
 
-.venv/bin/python -m scripts.settings_table            # after a change of a setting
-.venv/bin/python -m scripts.settings_table --check    # exit code 1 if the table is out of date
+.venv/bin/python -m scripts.manual.settings_table            # after a change of a setting
+.venv/bin/python -m scripts.manual.settings_table --check    # exit code 1 if the table is out of date
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Final
 from serfmp.config.declarations import Setting
 from serfmp.config.settings import SETTINGS, Handlers, Tags, Texts
 
-PAGE: Final = Path(__file__).resolve().parent.parent / "docs/reference/configuration.md"
-TABLE: Final = re.compile(r"(?<=<!-- Written by scripts/settings_table.py -->\n\n).*?\n(?=\n)", re.DOTALL)
+PAGE: Final = Path(__file__).resolve().parents[2] / "docs/reference/configuration.md"
+TABLE: Final = re.compile(r"(?<=<!-- Written by scripts/manual/settings_table.py -->\n\n).*?\n(?=\n)", re.DOTALL)
 
 KINDS: Final = {bool: "boolean", float: "duration", int: "number", Handlers: "list", Tags: "map", Texts: "list"}
 
@@ -77,4 +77,4 @@ if __name__ == "__main__":
     elif sys.argv[1:] != ["--check"]:
         sys.exit(__doc__)
     elif PAGE.read_text() != updated_page():
-        sys.exit(f"{PAGE.name} is out of date: run .venv/bin/python -m scripts.settings_table")
+        sys.exit(f"{PAGE.name} is out of date: run .venv/bin/python -m scripts.manual.settings_table")

@@ -16,8 +16,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from scripts import debian_package as deb
-from scripts.debian_package import BuildError, run, write
+from scripts.packaging import debian_package as deb
+from scripts.packaging.debian_package import BuildError, run, write
 
 BUNDLE: Final = deb.ROOT / "packaging/bundle"
 PREFIX: Final = Path(sys.prefix)

@@ -24,7 +24,7 @@ import textwrap
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path(__file__).resolve().parent.parent
+ROOT: Final = Path(__file__).resolve().parents[2]
 DEBIAN: Final = ROOT / "packaging/debian"
 SYSTEMD: Final = ROOT / "packaging/systemd"
 
@@ -174,7 +174,7 @@ def add_help(tree: Path, time: int) -> None:
     for shell, name in COMPLETIONS.items():
         write(tree / name, run(*python, "-m", "serfmp", "completion", shell))
     pages = tree / "usr/share/man/man1"
-    run(*python, ROOT / "scripts/man_pages.py", pages, str(time))
+    run(*python, ROOT / "scripts/packaging/man_pages.py", pages, str(time))
     for page in list_files(pages):
         write(page.with_name(f"{page.name}.gz"), page.read_text(encoding="utf-8"))
         page.unlink()

@@ -25,8 +25,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-ROOT: Final = Path(__file__).resolve().parents[1]
-LIST: Final = ROOT / "scripts/planted_faults.toml"
+ROOT: Final = Path(__file__).resolve().parents[2]
+LIST: Final = ROOT / "scripts/planted_faults/faults.toml"
 
 REACHES: Final = {
     "near": "the tests in the file and the folder that mirror the module",

@@ -22,7 +22,7 @@ from rich.console import Console
 from rich.progress import Progress, TextColumn, TimeElapsedColumn
 
 from scripts.bench.table import Table
-from scripts.sizing_plot import draw
+from scripts.sizing.plot import draw
 from serfmp.detector.swim.broadcast_queue import TransmitQueue
 from serfmp.detector.swim.push_pull import interval_factor
 from serfmp.model.core_config import CoreConfig
@@ -30,8 +30,8 @@ from serfmp.sim.large_cluster import LargeCluster
 from serfmp.sim.sizing import BURST, EVENT_RATE, Figures, Sizing
 from serfmp.values.detector.confirmations import ASKED_PER_ROUND
 
-PAGE: Final = Path(__file__).parents[1] / "docs/concepts/sizing.md"
-PLOT: Final = Path(__file__).parents[1] / "docs/images/sizing.svg"
+PAGE: Final = Path(__file__).parents[2] / "docs/concepts/sizing.md"
+PLOT: Final = Path(__file__).parents[2] / "docs/images/sizing.svg"
 BEGIN, END = "<!-- sizing -->", "<!-- end -->"
 SEEDS: Final = {100: 1, 300: 1, 1000: 1}
 """Number of clusters of each size."""
