@@ -22,4 +22,4 @@ class Bound(NamedTuple):
     Literal numbers estimate one item's size, assuming malicious input.
     """
     process: str = ""
-    """The process that enforces the limit. By default, `scripts/bounds.py` infers it from the package name."""
+    """The process that enforces the limit. By default, `scripts/manual/bounds.py` infers it from the package name."""

@@ -1,4 +1,4 @@
-# scripts/bundle.py fills in the names in braces.
+# scripts/packaging/bundle.py fills in the names in braces.
 # Ship the files as they are. Links for build IDs would conflict with other packages that have the same wheels.
 %global __os_install_post %nil
 %global _build_id_links none

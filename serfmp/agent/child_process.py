@@ -15,7 +15,8 @@ from enum import Enum
 from typing import Annotated, Final
 
 from serfmp import __version__
-from serfmp.agent.roles import ROLES, Descriptors
+from serfmp.agent.binder import Descriptors
+from serfmp.agent.roles import ROLES
 from serfmp.backoff import doubled
 from serfmp.bound import Bound
 from serfmp.model.handler_specs import HandlerSpec

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import structs
 
 from serfmp.agent.address_watch import AddressWatch
+from serfmp.agent.binder import Binder
 from serfmp.agent.child_process import Process, ProcessState
 from serfmp.agent.handler_warnings import describe_withheld
 from serfmp.agent.logs.log_hub import AgentLog
@@ -29,7 +30,7 @@ from serfmp.agent.process_table import ProcessTable
 from serfmp.agent.reload import Reload
 from serfmp.agent.reload_socket import ReloadSocket, socket_path
 from serfmp.agent.retry_join import RetryJoin
-from serfmp.agent.roles import Binder
+from serfmp.agent.roles import ROLES
 from serfmp.agent.runtime_directory import RuntimeDirectory, lock_snapshot
 from serfmp.agent.service_manager import EXIT_REFUSED, ServiceManager
 from serfmp.agent.sockets import AddressInUseError, advertised_address, advise_on_used_address
@@ -52,8 +53,8 @@ from serfmp.wire.networks import Networks
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from serfmp.agent.binder import EarlySockets
     from serfmp.agent.reload import Answer, Change
-    from serfmp.agent.roles import EarlySockets
     from serfmp.agent.socket_store import SocketStore
     from serfmp.config.settings import AgentConfig
     from serfmp.config.source import ConfigSource
@@ -177,7 +178,7 @@ class Supervisor:
             self._snapshot_lock = lock_snapshot(self.config.snapshot_path)
         if self.config.state_dir:
             lock_state_directory(self.config.state_dir)
-        roles = self._binder.bind_all()
+        roles = self._binder.bind_all({name: role.bind for name, role in ROLES.items()})
         self._listen_for_reloads()
         self._runtime.adopt(self._binder.listeners)
         self.terminal.output("Starting Serf agent RPC...")

@@ -63,7 +63,8 @@ def test_help_rpc_describes_each_flag_for_the_connection(capsys: pytest.CaptureF
 @pytest.mark.integration
 @pytest.mark.smoke
 def test_the_reference_is_current():
-    subprocess.run([sys.executable, "-m", "scripts.command_reference", "--check"], cwd=ROOT, check=True, timeout=60)
+    command = [sys.executable, "-m", "scripts.manual.command_reference", "--check"]
+    subprocess.run(command, cwd=ROOT, check=True, timeout=60)
 
 
 def test_help_lists_the_commands_and_refuses_unknown_ones(capsys: pytest.CaptureFixture[str]) -> None:

@@ -17,7 +17,7 @@ from tests.harness.agents import ROOT
 @pytest.mark.integration
 @pytest.mark.smoke
 def test_the_table_in_the_documentation_is_up_to_date() -> None:
-    command = [sys.executable, "-m", "scripts.settings_table", "--check"]
+    command = [sys.executable, "-m", "scripts.manual.settings_table", "--check"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 

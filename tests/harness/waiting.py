@@ -18,7 +18,7 @@ SHORT_DEADLINE_S = 15.0
 """Maximum seconds of a wait once the run has failed anyway."""
 
 TOLERATED_MISSES = 5 if os.environ.get("CI") == "true" else 0
-"""Missed deadlines that need not fail the run, because CI repeats that many tests (`scripts/step_plugin.py`)."""
+"""Missed deadlines that need not fail the run, because CI repeats that many tests (`scripts/checks/step_plugin.py`)."""
 
 
 class Patience:

@@ -36,8 +36,8 @@ def project(tmp_path):
     for name, text in FILES.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    (tmp_path / "scripts").mkdir()
-    shutil.copy(ROOT / "scripts/changed_tests.py", tmp_path / "scripts")
+    (tmp_path / "scripts/checks").mkdir(parents=True)
+    shutil.copy(ROOT / "scripts/checks/changed_tests.py", tmp_path / "scripts/checks")
     subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
     commit(tmp_path)
     return tmp_path
@@ -51,7 +51,7 @@ def commit(project):
 
 def select(project, *words):
     """Return the short names of the affected and the nearby files."""
-    command = [sys.executable, project / "scripts/changed_tests.py", *words]
+    command = [sys.executable, project / "scripts/checks/changed_tests.py", *words]
     lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
     return tuple(" ".join(sorted(re.findall(r"test_(\w+)", line))) for line in lines)
 

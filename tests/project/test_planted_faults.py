@@ -1,4 +1,4 @@
-"""The faults that `scripts/planted_faults.py` plants fit the present source, and the script judges them."""
+"""The faults that `scripts/planted_faults` plants fit the present source, and the script judges them."""
 
 import ast
 import subprocess
@@ -9,14 +9,14 @@ import pytest
 
 from tests.harness.agents import ROOT
 
-FAULTS = tomllib.loads((ROOT / "scripts/planted_faults.toml").read_text())
+FAULTS = tomllib.loads((ROOT / "scripts/planted_faults/faults.toml").read_text())
 
 
 @pytest.mark.parametrize("module", FAULTS)
 def test_each_fault_has_one_place_in_its_module_and_leaves_valid_python(module):
     source = (ROOT / f"serfmp/{module}.py").read_text()
     for name, (old, new) in FAULTS[module].items():
-        assert source.count(old) == 1, f"adapt the fault '{name}' in scripts/planted_faults.toml"
+        assert source.count(old) == 1, f"adapt the fault '{name}' in scripts/planted_faults/faults.toml"
         ast.parse(source.replace(old, new), filename=name)  # any test would notice a syntax error
 
 

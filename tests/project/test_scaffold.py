@@ -93,7 +93,7 @@ def run(*command: str, **variables: str) -> subprocess.CompletedProcess[str]:
     ids=["passed", "failed", "expected skip", "haproxy is missing"],
 )
 def test_a_step_fails_by_its_exit_code_or_an_unexpected_skip_and_the_next_one_runs(command, row, code) -> None:
-    script = f". scripts/steps.sh; expected_skips=.ci/expected-skips; step one {command}; step two true; finish"
+    script = f". scripts/checks/steps.sh; expected_skips=.ci/expected-skips; step one {command}; step two true; finish"
     done = run("sh", "-euc", script, FORCE_COLOR="1")
     table = re.sub(r" +(\d+:\d+ +)?", " ", done.stdout)
     assert re.search(rf"\none {row}\ntwo ok 0 0 0\n", table), done.stdout + done.stderr
@@ -102,5 +102,5 @@ def test_a_step_fails_by_its_exit_code_or_an_unexpected_skip_and_the_next_one_ru
 
 @pytest.mark.integration
 def test_the_simulator_runs_a_seed() -> None:
-    done = run("scripts/simulate", "-seed", "1", "-nodes", "3")
+    done = run("scripts/checks/simulate", "-seed", "1", "-nodes", "3")
     assert (done.returncode, done.stderr, bool(done.stdout)) == (0, "", True)

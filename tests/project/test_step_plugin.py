@@ -35,7 +35,7 @@ def run_step(tmp_path):
 
     def run(*stories, options="", ci="true"):
         """Return the exit code, and the lines from the table on."""
-        script = f'. "$0/scripts/steps.sh"; step one "$1" -m pytest -q -p no:serfmp {options} .; finish'
+        script = f'. "$0/scripts/checks/steps.sh"; step one "$1" -m pytest -q -p no:serfmp {options} .; finish'
         environment = os.environ | {"CI": ci, "STORIES": ",".join(stories), "PYTHONPATH": str(ROOT)}
         command = ["sh", "-euc", script, ROOT, sys.executable]
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)

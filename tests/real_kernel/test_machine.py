@@ -48,7 +48,7 @@ SETTINGS_OF_WEB1 = 'tags_file = "/var/lib/serfmp/tags.json"'
 
 def find_previous_release():
     """Return the commit of the last release."""
-    program = "from scripts.release_check import RELEASES; print([*RELEASES.values()][-1])"
+    program = "from scripts.checks.release_check import RELEASES; print([*RELEASES.values()][-1])"
     return subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True).strip()
 
 

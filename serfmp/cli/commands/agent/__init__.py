@@ -34,7 +34,7 @@ from serfmp.text.escaping import visible_lines
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from serfmp.agent.roles import EarlySockets
+    from serfmp.agent.binder import EarlySockets
 
 
 def setting_flag(setting: Setting) -> click.Option:

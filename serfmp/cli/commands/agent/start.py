@@ -1,6 +1,6 @@
 """The second half of agent startup. Its imports are slow, so the RPC sockets are bound before it is loaded."""
 
-from serfmp.agent.roles import EarlySockets
+from serfmp.agent.binder import EarlySockets
 from serfmp.agent.socket_store import SocketStore
 from serfmp.agent.supervisor import run_agent
 from serfmp.cli.agent_config import configure
