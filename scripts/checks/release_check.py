@@ -32,6 +32,7 @@ RELEASES: Final = {
     "0.8.0": "ed502049",
     "0.9.0": "5e1f1620",
     "0.10.0": "9c31697a",
+    "0.11.0": "09e7ed9d",
 }
 """The commit of each release, oldest first."""
 
