@@ -17,7 +17,7 @@ TOPICS: Final = {
         agent.python_modules:MODULES_LIMIT agent.python_modules:CODE_LIMIT
         events.handlers.lanes:SLOTS model.run_policy:QUEUE_LIMIT events.handlers.lanes:QUEUED_BYTES_LIMIT
         events.handlers.dispatcher:INPUT_LIMIT model.run_policy:OUTPUT_LIMIT
-        events.handlers.history:ROWS_SIZE_LIMIT events.worker:LAST_EVENTS""",
+        events.handlers.history:ROWS_SIZE_LIMIT events.handler_commands:LAST_EVENTS""",
     "Services": """
         model.services.records:INSTANCES_LIMIT model.services.records:RECORD_LIMIT
         services.detector.exchange:RECORDS_LIMIT model.services.registry_rules:CHECKS_LIMIT

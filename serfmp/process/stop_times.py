@@ -39,7 +39,7 @@ OUTPUT_TIME: Final = 1.0
 MARGIN: Final = 2.0
 """Added to a sum of steps, because processes on a busy host wait for a processor."""
 
-AFTER_SCRIPTS_LIMIT: Final = FLUSH_TIME + NOTICE_TIME + SNAPSHOT_TIME + STOP_GRACE + MARGIN
+AFTER_SCRIPTS_TIME: Final = FLUSH_TIME + NOTICE_TIME + SNAPSHOT_TIME + STOP_GRACE + MARGIN
 """From the exit of the workers until the supervisor kills the remaining processes."""
 
 
@@ -50,7 +50,7 @@ def leave_limit(broadcast_timeout: float) -> float:
 
 def shutdown_limit(script_grace: float) -> float:
     """Return the time from the start of a shutdown until the supervisor kills the remaining processes."""
-    return script_grace + TERM_TIME + KILL_TIME + max(ANSWER_TIME, RESULTS_TIME) + AFTER_SCRIPTS_LIMIT
+    return script_grace + TERM_TIME + KILL_TIME + max(ANSWER_TIME, RESULTS_TIME) + AFTER_SCRIPTS_TIME
 
 
 def exit_limit(script_grace: float) -> float:
