@@ -6,6 +6,7 @@ heartbeat's TTL. It would also skip a step, such as closing a connection, if the
 
 import asyncio
 import contextvars
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -16,6 +17,8 @@ T = TypeVar("T")
 
 def start_thread(function: Callable[..., T], *args: object) -> Future[T]:
     """Start `function(*args)` immediately, and return a future that cannot be cancelled."""
+    if sys.is_finalizing():  # an unfinished task is being destroyed, and Python 3.11 would wait for the thread forever
+        raise RuntimeError("cannot start a thread: the program is exiting")
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
     context = contextvars.copy_context()
@@ -27,7 +30,8 @@ def start_thread(function: Callable[..., T], *args: object) -> Future[T]:
             future.set_exception(error)
 
     try:
-        threading.Thread(target=run, name="serfmp: asyncio call", daemon=True).start()
+        # A handler process is recycled if a failed call leaves a thread whose name does not begin with "asyncio".
+        threading.Thread(target=run, name="asyncio call of serfmp", daemon=True).start()
     except RuntimeError:  # the process has reached its thread limit, but the pool may have an idle thread
         asyncio.get_running_loop().run_in_executor(None, run)
     return future

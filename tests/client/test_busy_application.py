@@ -1,6 +1,8 @@
 """`AsyncClient` in an application that fills the default thread pool, and cancels calls at any moment."""
 
 import asyncio
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -122,7 +124,7 @@ def test_cancelled_heartbeats_neither_pile_up_nor_overwrite_a_later_one(agent):
             try:
                 for _ in range(30):
                     await cancel_after(2, own.heartbeat("passing"))
-                threads = [one for one in threading.enumerate() if one.name == "serfmp: asyncio call"]
+                threads = [one for one in threading.enumerate() if one.name == "asyncio call of serfmp"]
                 last = asyncio.ensure_future(own.heartbeat("critical"))
             finally:
                 rpc.resume()
@@ -145,3 +147,25 @@ def test_at_the_thread_limit_a_call_uses_an_idle_thread_of_the_default_pool(monk
             assert await run_in_thread(threading.get_ident) == pooled
 
     asyncio.run(main())
+
+
+ABANDONS_ITS_TASK = """
+import asyncio, sys
+from serfmp.client import AsyncClient
+
+async def main():
+    async with AsyncClient(sys.argv[1]) as client, client.register("web"):
+        loop.stop()
+        await asyncio.Event().wait()
+
+loop = asyncio.new_event_loop()
+task = loop.create_task(main())
+loop.run_forever()
+loop.close()
+"""
+
+
+@pytest.mark.integration
+def test_a_program_exits_after_closing_its_loop_inside_a_registration(agent):
+    subprocess.run([sys.executable, "-c", ABANDONS_ITS_TASK, str(agent.options.rpc)], timeout=DEADLINE_S, check=True)
+    wait_until_nothing_is_left(agent)

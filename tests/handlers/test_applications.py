@@ -229,3 +229,19 @@ def test_aiohttp_serves_and_keeps_connections_through_nginx_between_calls(start,
             assert int(node.ask("post")) != int(host), "the new host has taken over the port"
         finally:
             nginx.kill()
+
+
+def test_a_thread_of_the_async_client_does_not_cost_a_failed_call_its_process(start):
+    node = start("""
+        from serfmp.client.asyncio_threads import start_thread
+
+        @query("ask", max_failures=0)
+        async def ask(event):
+            if event.text == "fail":
+                start_thread(threading.Event().wait)  # like the thread of a heartbeat that has yet to exit
+                raise ValueError
+            return str(os.getpid())
+    """)
+    pid = node.ask("ask")
+    assert b"ValueError" in node.ask("ask", b"fail")
+    assert node.ask("ask") == pid
