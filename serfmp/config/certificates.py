@@ -83,14 +83,14 @@ def read_certificates(
             f"the key in '{key}' does not match the certificate in '{cert}'; use the matching key, and put the "
             "agent's own certificate first in its file",
         )
-    if files.HAS_OWNERS and Path(key).stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):
+    if _is_public(key):
         warn(
             f"==> Warning: the private key '{key}' can be read or written by all users of this host; run: chmod o= "
             f"'{key}'"
         )
-    authorities = _pem(_certificates(CA_KEY, ca)) if ca else b""
-    warn_of_issuers(cert, ca, warn)
-    found = Certificates(_pem(chain) + _key_pem(private, key_file), authorities)
+    authorities = _certificates(CA_KEY, ca) if ca else []
+    _warn_of_issuers(cert, chain, ca, authorities, warn)  # a pipe can be read only once
+    found = Certificates(_pem(chain) + _key_pem(private, key_file), _pem(authorities))
     try:
         server_context(found)
     except ssl.SSLError as error:
@@ -104,14 +104,23 @@ def warn_of_issuers(cert: str, ca: str, warn: Callable[[str], None]) -> None:
 
     It is no error, because a client may know another path to a root.
     """
-    own, *chain = _certificates(CERT_KEY, cert)
-    authorities = _certificates(CA_KEY, ca) if ca else []
+    _warn_of_issuers(cert, _certificates(CERT_KEY, cert), ca, _certificates(CA_KEY, ca) if ca else [], warn)
+
+
+def _warn_of_issuers(
+    cert: str, served: list[x509.Certificate], ca: str, authorities: list[x509.Certificate], warn: Callable[[str], None]
+) -> None:
+    own, *chain = served
+    try:
+        issuers = [*_list_issuers(own, chain + authorities), *_list_client_issuers(authorities)]
+        ends = {issuer: _expiry(issuer) for issuer in issuers}
+    except Exception:  # noqa: BLE001  see `_name`; only OpenSSL decides whether the certificates work
+        return
     now = datetime.now(UTC)
-    for issuer in dict.fromkeys([*_list_issuers(own, chain + authorities), *_list_client_issuers(authorities)]):
-        end = _expiry(issuer)
+    for issuer, end in ends.items():
         if (end - now).days < RENEW_DAYS:
             warn(
-                f"==> Warning: the CA {issuer.subject.rfc4514_string()!r} in '{cert if issuer in chain else ca}' "
+                f"==> Warning: the CA {_name(issuer)!r} in '{cert if issuer in chain else ca}' "
                 f"{'expired' if end < now else 'expires'} on {end:%Y-%m-%d}, after which TLS clients that rely on it "
                 "cannot connect: replace it, and reload the agent"
             )
@@ -150,6 +159,20 @@ def _list_client_issuers(authorities: list[x509.Certificate]) -> list[x509.Certi
     return [*roots[-1:], *(one for one in latest_by_name.values() if one not in roots)]
 
 
+def _is_public(path: str) -> bool:
+    try:
+        return files.HAS_OWNERS and bool(Path(path).stat().st_mode & (stat.S_IROTH | stat.S_IWOTH))
+    except OSError:  # the writer of a named pipe may have removed it already
+        return False
+
+
+def _name(certificate: x509.Certificate) -> str:
+    try:
+        return certificate.subject.rfc4514_string() or "no name"
+    except Exception:  # noqa: BLE001  cryptography raises various errors for names that OpenSSL accepts, as in Latin-1
+        return "unreadable name"
+
+
 def _expiry(certificate: x509.Certificate) -> datetime:
     return certificate.not_valid_after_utc
 
@@ -175,7 +198,7 @@ def describe(pem: bytes) -> str:
         return "-"
     first = x509.load_pem_x509_certificates(pem)[0]
     until = first.not_valid_after_utc.strftime("%Y-%m-%d")
-    return f"{first.subject.rfc4514_string() or 'no name'!r} (serial {first.serial_number:x}, expires {until})"
+    return f"{_name(first)!r} (serial {first.serial_number:x}, expires {until})"
 
 
 def summarize(certificates: Certificates) -> dict[str, str]:
