@@ -6,6 +6,7 @@ also wakes it. All exited children are reaped, because the renderer may be PID 1
 
 from __future__ import annotations
 
+import gc
 import math
 import os
 import select
@@ -150,6 +151,10 @@ class Renderer:
 
     def _draft(self, group: _Group, *, locks: bool = True) -> tuple[list[Draft], View]:
         """Render a group's files in memory. Raise `UserError` if rendering fails, or `ClientError` if RPC fails."""
+        if self._mode is Mode.FOLLOW:
+            # Jinja's templates are reference cycles that hold a render's data. Python's collector counts objects rather
+            # than bytes, so it would let hundreds of renders pile up.
+            gc.collect()
         for file in group.files:
             file.open(locks=locks)
         if self._mode is Mode.HANDLER:

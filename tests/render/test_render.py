@@ -522,3 +522,18 @@ def test_the_unit_status_reports_an_update_that_stays_held_back(launch, source, 
             assert manager.recv(4096).startswith(b"STATUS=cannot update")
             launch.serfmp("beta", join=[alpha])
             assert manager.recv(4096).endswith(b"no file has failed")
+
+
+@pytest.mark.quiet
+def test_a_template_with_an_import_does_not_grow_with_each_render(
+    launch: Launcher, source: Path, tmp_path: Path
+) -> None:
+    (tmp_path / "shared.j2").write_text("{% set megabytes = 'x'.ljust(4000000) %}")
+    source.write_text("{% import 'shared.j2' as shared %}{{ self.tags.round }}")
+    agent, out, sizes = launch.serfmp("alpha", tags={"round": "none"}), tmp_path / "out", []
+    with renderer(agent, f"-template={source}:{out}") as process, Client(str(agent.options.rpc)) as client:
+        for text in map(str, range(20)):
+            client.tags({"round": text})
+            eventually(lambda text=text: out.exists() and out.read_text() == text, DEADLINE_S, "the tag is rendered")
+            sizes.append(psutil.Process(process.pid).memory_info().rss)
+    assert sizes[-1] - sizes[2] < 30_000_000
