@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from serfmp import __version__
 from serfmp.config.environment import VARIABLES
 from serfmp.config.features import python_calls
 from serfmp.config.files import find_files
@@ -129,6 +130,20 @@ def find_user_for_imports(paths: Sequence[str], config: AgentConfig) -> str:
 
 def _has_flags() -> bool:
     return " agent -" in unit.read_property("ExecStart")
+
+
+def may_pass_flags() -> bool:
+    """Return whether the unit passes flags to the agent, or a variable such as `$OPTIONS` that can hold some."""
+    return _has_flags() or " agent $" in unit.read_property("ExecStart")
+
+
+def diagnose_version(running: str) -> Iterator[Finding]:
+    """Warn if this host's agent was not restarted after an upgrade. Early versions report no `running` version."""
+    if running != __version__:
+        seen = f"the agent runs {running or 'an older version'}, but {__version__} is installed"
+        restart = "run: systemctl restart serfmp" if unit.is_running() else "restart the agent"
+        advice = f"check the configuration with serfmp agent -check, then {restart}"
+        yield Finding("version", "compared the agent's version with this command's", Status.WARNING, seen, advice)
 
 
 def advise_start() -> str:
