@@ -14,9 +14,11 @@ A configured address that the host lacks at startup is assumed to be a NAT addre
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Final
 
 from serfmp.config.interfaces import HostAddress, has_address, private_addresses
+from serfmp.system.interfaces import default_route_metrics
 from serfmp.wire.address import MAPPED_PREFIX, to_text
 
 if TYPE_CHECKING:
@@ -32,6 +34,15 @@ POLLS_MISSED: Final = 2
 
 Renewing a DHCP lease can remove the address briefly.
 """
+
+SEARCH_SHARE: Final = 0.002
+"""Maximum share of a CPU for seeking a better address. One search takes 50 ms on a host with 300 interfaces."""
+
+SEARCH_PAUSE_MAX: Final = 30.0
+"""Maximum seconds between searches, even if they then exceed `SEARCH_SHARE`."""
+
+_FIRST_ROUTES: Final = 8
+"""Number of IPv4 routes that each poll reads. Linux sorts them by destination, so default routes come first."""
 
 _LOCAL_BRIDGES: Final = ("docker", "br-", "podman", "cni", "lxcbr", "lxdbr", "virbr")
 """Common name prefixes of bridges that lead only to the host's own containers and virtual machines."""
@@ -55,6 +66,8 @@ class AddressWatch:
         self._log = log
         self._advertise = advertise
         self._missed = 0
+        self._search_at = 0.0
+        self._gateways: dict[str, int] = {}
         self._interface = ""
         """The network interface on which the advertised address was last seen."""
         self._is_settled = advertise is None
@@ -70,8 +83,11 @@ class AddressWatch:
             if self._missed >= POLLS_MISSED:
                 self._log("INFO", f"The advertised address {to_text(self._address)} is assigned to this host again")
             self._missed = 0
-            if not self._is_settled:
+            if not self._is_settled and self._is_search_due():
+                began = time.thread_time()
                 self._choose_again()
+                pause = (time.thread_time() - began) / SEARCH_SHARE
+                self._search_at = time.monotonic() + min(pause, SEARCH_PAUSE_MAX)
             return
         self._missed += 1
         if self._missed < POLLS_MISSED:
@@ -87,6 +103,11 @@ class AddressWatch:
             if self._advertise is not None:
                 advice = f"waiting for another {'IPv4' if _is_ipv4(self._address) else 'IPv6'} address"
             self._log("ERR", f"{lost}, so other members cannot reach this agent; {advice}")
+
+    def _is_search_due(self) -> bool:
+        """Return whether the pause is over, or the default routes changed, as they do with a DHCP lease."""
+        before, self._gateways = self._gateways, default_route_metrics(4, _FIRST_ROUTES)
+        return before != self._gateways or time.monotonic() >= self._search_at
 
     def _adopt(self, own: HostAddress) -> None:
         self._address, self._interface, self._missed = own.address, own.interface, 0

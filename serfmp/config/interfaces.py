@@ -57,11 +57,11 @@ def list_addresses(name: str = "") -> list[InterfaceAddress]:
     import psutil
 
     states = psutil.net_if_stats()
-    devices = [device for _index, device in socket.if_nameindex()]
+    devices = {device for _index, device in socket.if_nameindex()}
     found = []
     for label, entries in psutil.net_if_addrs().items():
         # A label begins with the name of its interface by convention, and usually continues with a colon.
-        interface = max(filter(label.startswith, devices), key=len, default=label)
+        interface = label if label in devices else max(filter(label.startswith, devices), key=len, default=label)
         # Windows has no flags. Elsewhere, `isup` is false for an interface that is up but has no carrier yet.
         is_up = interface not in states or states[interface].isup or "up" in states[interface].flags.split(",")
         found += [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import psutil
 import pytest
 
 from serfmp.agent.address_watch import POLL_INTERVAL
@@ -103,3 +104,18 @@ def test_an_agent_moves_away_from_a_bridge_but_never_from_a_tunnel_to_one(launch
         network.ip("addr add 172.17.0.1/16 dev docker0")
         let_pass(3 * POLL_INTERVAL)
         assert "172.17.0.1" not in agent.log()
+
+
+@pytest.mark.quiet
+def test_many_interfaces_cost_little_cpu_and_do_not_delay_a_lease(launch: Launcher, network: NetworkNamespace) -> None:
+    network.ip("addr del 10.9.0.1/24 dev lan", *(f"link add a{n} type veth peer name b{n}" for n in range(500)))
+    bind, rpc = Endpoint("0.0.0.0", 8946), Endpoint("127.0.0.1", 7373)
+    agent = launch.serfmp("agent", bind=bind, rpc=rpc, prefix=network.prefix, wait=False)
+    agent.wait_log("EventMemberJoin: agent 10.8.0.1", DEADLINE_S)
+    supervisor = psutil.Process(agent.pid)
+    let_pass(3 * POLL_INTERVAL)
+    before = sum(supervisor.cpu_times()[:2])
+    let_pass(8 * POLL_INTERVAL)
+    assert sum(supervisor.cpu_times()[:2]) - before < 0.15
+    network.ip("addr add 10.9.0.2/24 dev lan", "route add default via 10.9.0.9")
+    agent.wait_log("advertising 10.9.0.2 (lan)", 8 * POLL_INTERVAL)
