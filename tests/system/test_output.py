@@ -1,7 +1,11 @@
 """The contract of `Output`, on each back end."""
 
 import os
+import subprocess
+import sys
 import threading
+
+import pytest
 
 from serfmp.system.output import Output
 from serfmp.system.polling import Poller
@@ -55,3 +59,25 @@ def test_a_file_has_all_bytes_unchanged_after_finish(tmp_path) -> None:
             output.wait(DEADLINE)
         output.finish(DEADLINE)
         assert (tmp_path / "log").read_bytes() == TEXT
+
+
+FILL_TERMINAL = """
+import os
+from serfmp.system.output import Output
+master, terminal = os.openpty()
+{prepare}
+output = Output(terminal)
+for _ in range(50):
+    output.offer(bytearray(b"line\\n" * 1000))
+assert os.get_blocking(terminal) and os.read(master, 4) == b"line"
+"""
+AFTER_SU = "os.setsid(); os.open(os.ttyname(terminal), os.O_RDWR); os.setgid(65534); os.setuid(65534)"
+
+
+@pytest.mark.integration
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    "prepare", [pytest.param("", id="own"), pytest.param(AFTER_SU, id="su", marks=pytest.mark.root)]
+)
+def test_a_terminal_that_is_not_read_blocks_nothing(prepare) -> None:
+    subprocess.run([sys.executable, "-c", FILL_TERMINAL.format(prepare=prepare)], timeout=DEADLINE, check=True)

@@ -9,6 +9,7 @@ banner too.
 
 from __future__ import annotations
 
+import os
 import time
 from collections import deque
 from typing import Annotated, Final
@@ -43,6 +44,7 @@ class Terminal:
         self._format = line_format(config)
         self._loop = loop
         self._output = Output(descriptor)
+        self._is_terminal = os.isatty(descriptor)
         self._threshold = level_number(config.log_level)
         self._queue = bytearray()
         self._is_watched = False
@@ -122,11 +124,14 @@ class Terminal:
             errors.raw(f"{line}\n")
 
     def drain(self, seconds: float) -> None:
-        """Wait until the queue is written, for at most `seconds`."""
+        """Wait until the queue is written, for at most `seconds`. On a terminal, any progress renews that time."""
         deadline = time.monotonic() + seconds
         while self._queue and time.monotonic() < deadline:
             self._output.wait(0.05)
+            queued = len(self._queue)
             self._flush()
+            if self._is_terminal and len(self._queue) < queued:
+                deadline = time.monotonic() + seconds
         self._output.finish(max(0.0, deadline - time.monotonic()))
 
     def _write_log(self, line: str) -> None:

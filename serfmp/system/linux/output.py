@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import select
 import sys
+from contextlib import suppress
 
 from serfmp.system.polling import WRITE
 
@@ -15,9 +16,9 @@ class Output:
     """Writes to a descriptor without blocking. See `serfmp.system.output` for the interface."""
 
     def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
+        self._descriptor = _reopen_terminal(descriptor)
         self._poll = select.poll()
-        self._poll.register(descriptor, select.POLLOUT)
+        self._poll.register(self._descriptor, select.POLLOUT)
 
     def offer(self, data: bytearray) -> int:
         """Write as much of `data` as possible without blocking. Return the number of bytes consumed.
@@ -46,3 +47,21 @@ class Output:
 
     def finish(self, seconds: float) -> None:
         """Return immediately: writes are unbuffered, so there is nothing to flush."""
+
+
+def _reopen_terminal(descriptor: int) -> int:
+    """Return a non-blocking descriptor for the same terminal, or `descriptor` if there is none to open.
+
+    Unlike a pipe, a writable terminal may have room for only one byte. Setting O_NONBLOCK on `descriptor` itself would
+    also affect the shell, which shares it.
+    """
+    flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY
+    with suppress(OSError):
+        name = os.ttyname(descriptor)
+        # Opening the master side of a pseudoterminal would create a new terminal.
+        return descriptor if name.endswith("/ptmx") else os.open(name, flags)
+    # After `su`, the device belongs to another user, but any process can open its own controlling terminal.
+    with suppress(OSError):
+        os.tcgetpgrp(descriptor)  # fails unless this is the controlling terminal
+        return os.open("/dev/tty", flags)
+    return descriptor

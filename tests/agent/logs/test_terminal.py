@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import select
+import threading
 from typing import TYPE_CHECKING
 
 import pytest
@@ -11,6 +13,7 @@ from serfmp.agent.logs.terminal import QUEUE_LIMIT, Terminal
 from serfmp.config.settings import AgentConfig
 from serfmp.process.frames import LogLine
 from serfmp.process.loop import Loop
+from tests.harness.waiting import let_pass
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -85,3 +88,25 @@ def test_log_lines_of_a_failed_start_go_to_standard_error(capfd: pytest.CaptureF
     terminal.log(line("ERR", "agent", "the reason"))
     terminal.explain(Terminal(Loop(), CONFIG, descriptor=2))
     assert "[ERR] agent: the reason" in capfd.readouterr().err
+
+
+@pytest.mark.integration
+@pytest.mark.linux
+def test_drain_waits_for_a_slow_terminal_while_it_makes_progress() -> None:
+    reader, writer = os.openpty()
+    text, received = "x" * 200_000, bytearray()
+
+    def read_slowly() -> None:
+        while len(received) < len(text) and select.select([reader], [], [], 10)[0]:
+            received.extend(os.read(reader, 2000))
+            let_pass(0.04)
+
+    thread = threading.Thread(target=read_slowly)
+    thread.start()
+    terminal = Terminal(Loop(), CONFIG, writer)
+    terminal.raw(text)
+    terminal.drain(2.0)
+    thread.join()
+    os.close(reader)
+    os.close(writer)
+    assert len(received) == len(text)
