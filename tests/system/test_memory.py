@@ -80,3 +80,13 @@ def test_release_does_nothing_where_the_kernel_refuses() -> None:
         mapping[0] = 1
         memory.release(mapping, 0, mmap.PAGESIZE)
         assert mapping[0] == 1
+
+
+@pytest.mark.linux
+def test_shared_memory_is_left_out_of_core_dumps() -> None:
+    descriptor = memory.create("undumped", mmap.PAGESIZE)
+    name = str(Path(f"/proc/self/fd/{descriptor}").readlink())
+    with memory.attach(descriptor):
+        entry = Path("/proc/self/smaps").read_text().partition(name)[2]
+    os.close(descriptor)
+    assert "dd" in entry.partition("VmFlags:")[2].splitlines()[0].split()

@@ -47,7 +47,11 @@ def create(name: str, size: int) -> int:
 
 def attach(descriptor: int) -> mmap.mmap:
     """Map a whole shared memory file. The size is explicit, because `mmap` detects it only for regular files."""
-    return mmap.mmap(descriptor, os.fstat(descriptor).st_size)
+    mapping = mmap.mmap(descriptor, os.fstat(descriptor).st_size)
+    if sys.platform == "linux":
+        with suppress(OSError, AttributeError):  # a core dump would allocate all pages, and they outlive the process
+            mapping.madvise(mmap.MADV_DONTDUMP)
+    return mapping
 
 
 def _open_anonymous(name: str) -> int:
