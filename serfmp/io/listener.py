@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from serfmp.process.loop import Loop
+from serfmp.system.keepalive import keep_alive
 
 SHORTAGE_PAUSE: Final = 0.1
 """Seconds to stop accepting connections after the process runs out of file descriptors or memory."""
@@ -24,7 +25,7 @@ class Listener:
     The address begins with host and port; on a unix socket it means nothing. If the process has no descriptor or memory
     left, `on_shortage(error)` is called. Connections then wait in the kernel's queue and do not wake the loop.
 
-    With `no_delay`, TCP connections send small writes immediately.
+    With `no_delay`, TCP connections send small writes immediately, and detect a client that has vanished.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Listener:
             if self._no_delay:
                 with suppress(OSError):  # macOS refuses options after a reset; the first read reports it
                     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    keep_alive(connection)
             self.accepted_at = self._loop.clock()
             self._on_connection(connection, address)
 

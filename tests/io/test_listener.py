@@ -26,3 +26,14 @@ def test_connections_that_were_reset_while_they_waited_are_no_shortage() -> None
                 loop.run_once()
             assert accepted[client.getsockname()]
     assert shortages == []
+
+
+def test_the_kernel_probes_idle_clients() -> None:
+    loop, accepted = Loop(), []
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        Listener(loop, server, lambda sock, _: accepted.append(sock), per_iteration=1, no_delay=True).start()
+        deadline = loop.clock() + 30
+        while not accepted and loop.clock() < deadline:
+            loop.run_once()
+        with accepted[0] as connection:
+            assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)

@@ -64,7 +64,8 @@ STREAM_ROOM: Final[Annotated[int, Bound("events stay queued")]] = 64 * 1024
 READ_SIZE: Final = 16 * 1024
 """Bytes read per loop iteration."""
 
-WRITES_PER_ITERATION: Final = 8
+WRITES_PER_ITERATION: Final = 32
+"""Maximum writes to one client per loop iteration. With `_BUFFERS`, they cover the 1,024 events of a backlog."""
 
 LAST_WRITE_TIMEOUT: Final = 5.0
 """Seconds for a client to read its last answers before the connection is closed."""

@@ -29,8 +29,11 @@ if TYPE_CHECKING:
 
 QUEUE_LIMIT: Final[
     Annotated[int, Bound("new events are dropped; logged", memory="it * 8 * io.rpc.server:CLIENT_LIMIT")]
-] = 512
-"""Maximum number of events queued for a stream. All streams share the encoded events."""
+] = 2048
+"""Maximum number of events queued for a stream. All streams share the encoded events.
+
+The detector can send 1,024 events before this process writes any, so a reader that keeps up needs more room than that.
+"""
 
 MONITOR_LIMIT: Final[
     Annotated[
