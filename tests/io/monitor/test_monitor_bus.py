@@ -257,3 +257,26 @@ def test_too_many_connections_are_closed_and_monitors_reconnect(stage: Stage) ->
         return bool(watching.poll(50))
 
     eventually(seen, DEADLINE_S, "who watched is connected again")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {zmq.REQ_CORRELATE: 1},
+        {zmq.REQ_CORRELATE: 1, zmq.REQ_RELAXED: 1},
+        {zmq.PROBE_ROUTER: 1},
+        {zmq.ROUTING_ID: b"m" * 255},
+        {zmq.IMMEDIATE: 1, zmq.HEARTBEAT_IVL: 1, zmq.HEARTBEAT_TIMEOUT: 60_000},
+    ],
+    ids=lambda options: "+".join(option.name for option in options),
+)
+def test_a_req_socket_gets_snapshots_with_any_option(stage: Stage, options: dict[int, int | bytes]) -> None:
+    for _ in range(100):  # a new connection can arrive before the bus notices that the previous one closed
+        with stage.socket(zmq.REQ) as socket:
+            for option, value in options.items():
+                socket.setsockopt(option, value)
+            socket.connect(stage.addresses[1])
+            for _ in range(2):
+                socket.send(b"snapshot")
+                assert socket.poll(int(DEADLINE_S * 1000)), "no answer"
+                assert msgpack.unpackb(socket.recv())["node"] == "n1"
