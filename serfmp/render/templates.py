@@ -36,6 +36,9 @@ from serfmp.render.sandbox import SELF, Sandbox
 
 _INCLUDES: Final = (syntax.Include, syntax.Import, syntax.FromImport, syntax.Extends)
 
+_SPLIT_KEY: Final = re.compile(r"""\{[{%][^}]*?(?<![\w'"/-])(services|values|tags|meta)\.(\w+(?:[-/]\w+)+)""")
+"""Matches `services.shop-api` or `values.app/color` in an expression, where Jinja subtracts or divides."""
+
 
 class _Loader(jinja2.FunctionLoader):
     """Compiles each file only once, although each render needs new templates."""
@@ -171,14 +174,25 @@ class Source:
             self._warned_places.add(place)
             self._warn(f"{place}: {text}")
 
+    def _suggest_brackets(self) -> str:
+        # The error depends on the key: `shop-api` is an undefined name, `web-2` a wrong type, and `web-02` bad syntax.
+        for text in self.texts.values():
+            if found := _SPLIT_KEY.search(text):
+                mapping, key = found.groups()
+                return f"; Jinja reads {mapping}.{key} as arithmetic, so write {mapping}['{key}']"
+        return ""
+
     def _explain(self, error: Exception) -> UserError:
         if isinstance(error, jinja2.TemplateSyntaxError):
             is_go = any(re.search(r"\{\{-?\s*(range|with|if|key|end)\b[^(|}]", text) for text in self.texts.values())
-            advice = "; this looks like consul-template's syntax, but serfmp uses Jinja" if is_go else ""
+            go_advice = "; this looks like consul-template's syntax, but serfmp uses Jinja"
+            advice = go_advice if is_go else self._suggest_brackets()
             return UserError(f"{error.filename or self._path}:{error.lineno}: {error.message}{advice}")
         text = str(error) or type(error).__name__
         if isinstance(error, jinja2.TemplateNotFound):
             text = f"template '{error.name}' not found"
+        elif advice := self._suggest_brackets():
+            text += advice
         elif found := re.fullmatch(r"'_?(members|self|env|serial)' is undefined", text):
             text = f"'{found[1]}' is undefined; an imported file sees it only if the import ends with 'with context'"
         elif isinstance(error, jinja2.UndefinedError) and re.fullmatch(r"'\w+' is undefined", text):

@@ -304,3 +304,26 @@ def test_an_import_without_context_is_explained(tmp_path, name):
     with pytest.raises(UserError, match=f"'{name}' is undefined; .*'with context'"):
         render(tmp_path, "{% from 'shared.j2' import show %}{{ show() }}")
     assert render(tmp_path, "{% from 'shared.j2' import show with context %}{{ show() }}")
+
+
+@pytest.mark.parametrize(
+    ("expression", "remedy"),
+    [
+        ("services.shop-api | passing", "services['shop-api']"),
+        ("[] +\n services.shop-api-v2", "services['shop-api-v2']"),
+        ("services.web-2 | passing", "services['web-2']"),
+        ("services.web-02", "services['web-02']"),
+        ("services.shop-env", "services['shop-env']"),
+        ("self.tags.rack-id", "tags['rack-id']"),
+        ("values.web/max-age", "values['web/max-age']"),
+    ],
+)
+def test_the_error_for_a_key_that_reads_as_arithmetic_shows_brackets(tmp_path, expression, remedy):
+    with pytest.raises(UserError) as raised:
+        render(tmp_path, f"{{% for each in {expression} %}}{{% endfor %}}")
+    assert str(raised.value).endswith(f"write {remedy}")
+
+
+def test_a_hyphen_in_text_or_a_string_does_not_change_an_error(tmp_path):
+    with pytest.raises(UserError, match="'membres' is undefined; the variables are"):
+        render(tmp_path, "{{ 'services.my-site' }} services.my-site.example {{ membres }}")
