@@ -25,7 +25,8 @@ def home(_request: Request) -> PlainTextResponse:
     if not instances:
         return PlainTextResponse("stock has no instance\n", 503)
     instance = random.choice(instances)
-    with urlopen(f"http://{instance.address}:{instance.port}/count", timeout=30) as response:
+    host = f"[{instance.address}]" if ":" in instance.address else instance.address
+    with urlopen(f"http://{host}:{instance.port}/count", timeout=30) as response:
         return PlainTextResponse(f"{response.read().decode()} in {color}\n")
 
 
