@@ -19,7 +19,10 @@ BEFORE = {
         serfmp value set app/color green
         mkdir /etc/systemd/system/serfmp-render.service.d
         printf '[Service]\\nNice=3\\n' > /etc/systemd/system/serfmp-render.service.d/nice.conf""",
-    "render": """echo 'services = [{name = "web", port = 8080}]' > /etc/serfmp/web.toml; systemctl reload serfmp""",
+    "render": """
+        echo 'server { listen 8080; listen [::1]:8080; return 200 "$server_addr\\n"; }' > /etc/nginx/conf.d/web.conf
+        systemctl restart nginx
+        echo 'services = [{name = "web", port = 8080}]' > /etc/serfmp/web.toml; systemctl reload serfmp""",
     "autoscaling": """
         printf '#!/bin/sh\\ncat >> "$STATE_DIRECTORY/deployed"\\n' > /usr/local/bin/deploy-web
         chmod +x /usr/local/bin/deploy-web""",
@@ -44,11 +47,11 @@ def check_restore(terminal):
     """Check that the backup also restores a host that has lost all its files."""
     key = terminal.run("cat /var/lib/serfmp/keyring.json")
     terminal.succeed("systemctl disable --now serfmp serfmp-render; rm -r /etc/systemd/system/serfmp-render.service.d")
-    terminal.succeed("rm -rf /etc/serfmp/* /var/lib/serfmp /var/lib/private/serfmp /etc/nginx/conf.d/web.conf")
+    terminal.succeed("rm -rf /etc/serfmp/* /var/lib/serfmp /var/lib/private/serfmp /etc/nginx/conf.d/web-proxy.conf")
     terminal.walk("docs/guides/backup.md", start="## Restore")
     assert terminal.run("cat /var/lib/serfmp/keyring.json") == key
     terminal.expect("systemctl show --value --property=Nice serfmp-render", "3")
-    terminal.expect("grep -c :8080 /etc/nginx/conf.d/web.conf", "1")
+    terminal.expect("grep -c :8080 /etc/nginx/conf.d/web-proxy.conf", "1")
 
 
 def check_nginx(terminal):
@@ -63,7 +66,36 @@ def check_nginx(terminal):
 
 def check_render(terminal):
     """Check that the renderer could reload nginx with the changed template."""
-    terminal.expect("journalctl -u nginx | grep -c Reloaded; grep -c least_conn /etc/nginx/conf.d/web.conf", "2\n1")
+    terminal.expect("journalctl -u nginx | grep -c Reloaded; grep -c least_conn /etc/nginx/conf.d/web-proxy.conf", "2\n1")
+    check_dead_and_ipv6_servers(terminal)
+    check_first_render(terminal)
+
+
+def check_dead_and_ipv6_servers(terminal):
+    """Check that nginx uses an IPv6 server, and gives up on a silent host that is still listed."""
+    for name, address in (("six", "::1"), ("dead", "10.0.0.99")):
+        service = f'name = "web", id = "{name}", port = 8080, address = "{address}"'
+        terminal.succeed(f"echo 'services = [{{ {service} }}]' > /etc/serfmp/more-{name}.toml")
+    # Without a neighbor entry, the kernel would fail the connection after 3 s.
+    terminal.succeed("ip neighbor add 10.0.0.99 lladdr 02:00:00:00:00:99 $(ip route get 10.0.0.99 | grep -o 'dev \\S*')")
+    terminal.succeed("systemctl reload serfmp")
+    requests = "for n in $(seq 9); do curl -fs -m 30 http://127.0.0.1:8088/ || touch lost; done | LC_ALL=C sort -u"
+    terminal.expect(f"{requests}; grep -o -m 1 'timed out' /var/log/nginx/error.log", "10.0.0.1\n::1\ntimed out")
+    terminal.succeed("test ! -e lost; rm /etc/serfmp/more-*.toml; systemctl reload serfmp")
+
+
+def check_first_render(terminal):
+    """Check that the application does not start without its file, and starts once the file's value exists."""
+    (reload,) = re.findall(r"`(reload = .*?)`", (ROOT / "docs/guides/render.md").read_text())
+    unit = r"[Service]\nExecStart=cp /etc/app/config.json /root/seen\nRemainAfterExit=yes\n"
+    terminal.succeed(f"""
+        printf '{unit}' > /etc/systemd/system/app.service
+        sed -i 's/^# reload = .*/{reload}/' /etc/serfmp/render/render.toml
+        systemctl stop serfmp-render; serfmp value delete app/config; rm /etc/app/config.json
+        systemctl daemon-reload; systemctl start serfmp-render app""")
+    terminal.expect("systemctl is-active app", "inactive")
+    terminal.succeed("serfmp value set app/config 42")
+    terminal.expect("systemctl is-active app; cat /root/seen", "active\n42")
 
 
 def check_autoscaling(terminal):

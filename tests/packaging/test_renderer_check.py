@@ -55,10 +55,11 @@ def test_a_failing_or_stopped_renderer_reaches_the_web_ui_and_the_alerts(tmp_pat
         reader.copy_package(debian_package())
         for title in ("Create a cluster", "Run a service", "Put haproxy in front"):
             reader.follow(title)
+        lb.run("rm /etc/serfmp/renderer.toml; systemctl reload serfmp")
         rendered = render_examples(lb)
         for host in booted:
             host.run("cat > /etc/serfmp/more.toml; systemctl restart serfmp", stdin=SETTINGS)
-        lb.run(find_block("guides/render.md", "cat > /etc/serfmp/renderer.toml"))
+        lb.run(find_block("guides/render.md", "cp /usr/share/doc"))
 
         with web1.entered(), start_browser() as browser:
             page = Tab(browser, "127.0.0.1:8500").show()
