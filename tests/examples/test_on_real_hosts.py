@@ -218,7 +218,7 @@ def lose_a_host(site):
 @pytest.mark.linux
 @pytest.mark.timeout(600)
 def test_clients_get_the_right_answers_after_each_incident():
-    require("haproxy", "nginx", "curl", "pkaction", "nutcracker", "redis-server", "nsd-checkzone", "dig")
+    require("haproxy", "nginx", "curl", "pkaction", "nutcracker", "redis-server", "memcached", "nsd-checkzone", "dig")
     with hosts("lb", "web1", "web2", "web3") as booted, printing_logs_of_a_failure(booted):
         site = Site(booted)
         set_up(site)
@@ -242,3 +242,62 @@ def test_clients_get_the_right_answers_after_each_incident():
         lose_a_host(site)
         site.expect("lose_a_host", site.check_web, site.check_dns, site.check_cache, site.check_files)
         site.check_remaining_shard()
+
+
+def add_a_password(site):
+    """Add it to the cache, and check that a check without it shows the reason."""
+    password = site.lb.run("serfmp keygen").strip()
+    for host in (site.lb, *site.servers):
+        host.write("/root/redis.password", f"{password}\n", 0o600)
+    site.follow(read_sections(PAGES["redis-memcached"])["Give the cache a password"])
+    write = f"REDISCLI_AUTH={password} redis-cli -p {CACHE} SET a b | grep -x OK"
+    site.expect("password", partial(site.lb.run, write))
+    for host in (site.lb, site.web1):
+        assert host.attempt(f"cd /; runuser -u nobody -- grep -rlsF {password} /etc /var/log").stdout == ""
+
+    site.web1.run("mv /etc/serfmp/redis.password hidden")
+    site.expect("no password", partial(site.web1.run, "serfmp services redis | grep 'web1.*failing.*NOAUTH'"))
+    site.web1.run("mv hidden /etc/serfmp/redis.password")
+    site.expect("password again", partial(site.web1.run, "serfmp services redis | grep 'web1.*passing'"))
+
+
+def lose_all_power(site):
+    """Check docs/guides/troubleshooting.md, The whole site lost power."""
+    lb, web1, web2 = site.lb, site.web1, site.web2
+    lb.run("serfmp value set app/color green -wait")
+    web1.run("serfmp drain -service=redis")
+    rendered = lb.run("cat /etc/haproxy/haproxy.cfg")
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(Host.cut_power, (lb, web1, web2)))
+
+    lb.boot_again()
+    site.expect("alone", partial(lb.run, "serfmp info | grep 'doubt_kind = joining'"))
+    assert lb.attempt("serfmp rollout deploy-web v1 -service=web").returncode == 2
+    assert lb.run("cat /etc/haproxy/haproxy.cfg") == rendered
+
+    web1.boot_again()
+    site.servers = [web1]
+    site.expect("a majority", site.check_web, partial(lb.run, "serfmp value get app/color | grep -x green"))
+    site.expect("the drain", partial(lb.run, "serfmp services redis | grep 'web1.*draining'"))
+    assert lb.run("serfmp members | cut -d ' ' -f 1").split() == ["lb", "web1"]
+
+    web2.boot_again()
+    site.servers.append(web2)
+    site.expect("all", site.check_web, partial(lb.run, "serfmp rollout -show deploy-web | grep 'installed on 2 of 2'"))
+
+
+@pytest.mark.integration
+@pytest.mark.release
+@pytest.mark.root
+@pytest.mark.linux
+@pytest.mark.timeout(600)
+def test_a_site_with_memcached_and_a_redis_password_recovers_from_a_power_loss():
+    require("haproxy", "nginx", "curl", "pkaction", "nutcracker", "redis-server", "memcached", "nsd-checkzone", "dig")
+    with hosts("lb", "web1", "web2", "web3") as booted, printing_logs_of_a_failure(booted):
+        site = Site(booted)
+        set_up(site)
+        store = r"exec 3<> /dev/tcp/127.0.0.1/22122; printf 'set a 0 0 1\r\nb\r\n' >&3; head -n 1 <&3 | grep STORED"
+        site.expect("memcached", partial(site.lb.run, "timeout 10 bash", stdin=store))
+        assert "0.0.0.0/0" in site.web1.run("systemctl show --property=IPAddressDeny memcached")
+        add_a_password(site)
+        lose_all_power(site)

@@ -66,7 +66,9 @@ def check_nginx(terminal):
 
 def check_render(terminal):
     """Check that the renderer could reload nginx with the changed template."""
-    terminal.expect("journalctl -u nginx | grep -c Reloaded; grep -c least_conn /etc/nginx/conf.d/web-proxy.conf", "2\n1")
+    terminal.expect(
+        "journalctl -u nginx | grep -c Reloaded; grep -c least_conn /etc/nginx/conf.d/web-proxy.conf", "2\n1"
+    )
     check_dead_and_ipv6_servers(terminal)
     check_first_render(terminal)
 
@@ -77,7 +79,9 @@ def check_dead_and_ipv6_servers(terminal):
         service = f'name = "web", id = "{name}", port = 8080, address = "{address}"'
         terminal.succeed(f"echo 'services = [{{ {service} }}]' > /etc/serfmp/more-{name}.toml")
     # Without a neighbor entry, the kernel would fail the connection after 3 s.
-    terminal.succeed("ip neighbor add 10.0.0.99 lladdr 02:00:00:00:00:99 $(ip route get 10.0.0.99 | grep -o 'dev \\S*')")
+    terminal.succeed(
+        "ip neighbor add 10.0.0.99 lladdr 02:00:00:00:00:99 $(ip route get 10.0.0.99 | grep -o 'dev \\S*')"
+    )
     terminal.succeed("systemctl reload serfmp")
     requests = "for n in $(seq 9); do curl -fs -m 30 http://127.0.0.1:8088/ || touch lost; done | LC_ALL=C sort -u"
     terminal.expect(f"{requests}; grep -o -m 1 'timed out' /var/log/nginx/error.log", "10.0.0.1\n::1\ntimed out")
