@@ -20,7 +20,7 @@ from tests.harness.hosts import GATEWAY, Host, hosts
 from tests.manual.pages import ROOT
 
 DEADLINE_S = 60.0
-PAGE = (ROOT / "docs/getting-started/install.md").read_text()
+PAGE = "".join((ROOT / page).read_text() for page in ("docs/getting-started/install.md", "docs/guides/upgrade.md"))
 
 RELEASES = {"debian11": "debian11", "debian13": "debian13", "dnf": "debian13"}
 """The release of each host. `dnf` gets the rpm."""

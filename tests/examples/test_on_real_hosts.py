@@ -20,6 +20,7 @@ from tests.harness.tutorial import Reader, await_pages, printing_logs_of_a_failu
 from tests.harness.visitors import sending
 from tests.harness.waiting import eventually
 from tests.manual.pages import ROOT
+from tests.packaging.pages import find_block
 
 TITLE = "On real hosts"
 PAGES = {
@@ -193,7 +194,7 @@ def freeze_a_redis(site):
 
 
 def reinstall_the_package(site):
-    reinstall = partial(Host.run, script="apt-get install -y --reinstall /root/serfmp.deb")
+    reinstall = partial(Host.run, script=find_block("guides/upgrade.md", "apt-get install"))
     with ThreadPoolExecutor() as pool:
         list(pool.map(reinstall, (site.lb, *site.servers)))
 
