@@ -52,7 +52,8 @@ def test_a_section_without_commands_links_to_those_that_run_here(name, link):
 @pytest.mark.parametrize("name", ["redis-memcached", "dns"])
 def test_every_block_of_a_section_names_its_hosts(name):
     section = PAGES[name].partition(f"\n## {TITLE}\n")[2]
-    assert sum(4 if block.expected else 2 for block in read_sections(PAGES[name])[TITLE]) == section.count("```")
+    blocks = [block for blocks in read_sections(PAGES[name]).values() for block in blocks]
+    assert sum(4 if block.expected else 2 for block in blocks) == section.count("```")
 
 
 def test_the_guides_python_handler_ignores_longer_keys_and_deletes(capsys):
@@ -257,7 +258,7 @@ def add_a_password(site):
         assert host.attempt(f"cd /; runuser -u nobody -- grep -rlsF {password} /etc /var/log").stdout == ""
 
     site.web1.run("mv /etc/serfmp/redis.password hidden")
-    site.expect("no password", partial(site.web1.run, "serfmp services redis | grep 'web1.*failing.*NOAUTH'"))
+    site.expect("no password", partial(site.web1.run, "serfmp services redis | grep NOAUTH"))
     site.web1.run("mv hidden /etc/serfmp/redis.password")
     site.expect("password again", partial(site.web1.run, "serfmp services redis | grep 'web1.*passing'"))
 

@@ -84,7 +84,7 @@ def check_dead_and_ipv6_servers(terminal):
     )
     terminal.succeed("systemctl reload serfmp")
     requests = "for n in $(seq 9); do curl -fs -m 30 http://127.0.0.1:8088/ || touch lost; done | LC_ALL=C sort -u"
-    terminal.expect(f"{requests}; grep -o -m 1 'timed out' /var/log/nginx/error.log", "10.0.0.1\n::1\ntimed out")
+    terminal.expect(f"{requests}; grep -c -m 1 'timed out' /var/log/nginx/error.log", "10.0.0.1\n::1\n1")
     terminal.succeed("test ! -e lost; rm /etc/serfmp/more-*.toml; systemctl reload serfmp")
 
 
