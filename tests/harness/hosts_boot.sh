@@ -36,6 +36,8 @@ cd /
 if [ "$is_new" ]; then
     # Forget what the real machine has enabled, and what its image does to keep services from starting.
     rm -rf /etc/systemd/system /etc/rc?.d/* /usr/sbin/policy-rc.d /.dockerenv /var/log/journal /{etc,var/lib,var/log}/serfmp
+    # A twemproxy that root ran on the real machine leaves a log that the unit's user cannot open.
+    rm -f /var/log/nutcracker/*.log
     # No mirror can be reached. Without their lists and the index of man pages, apt takes half the time.
     rm -rf /var/lib/apt/lists/* /var/lib/man-db/auto-update /var/lib/serfmp-tasks
     rm -f /etc/{machine-id,hostname,hosts,resolv.conf,fstab} /var/lib/dbus/machine-id

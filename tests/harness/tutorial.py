@@ -139,7 +139,7 @@ def printing_logs_of_a_failure(booted: list[Host]) -> Iterator[None]:
     except BaseException:
         for host in booted:
             if not host.is_off:
-                print(host.journal("serfmp*", "haproxy", "nginx"))
+                print(host.journal("serfmp*", "haproxy", "nginx", "nutcracker"))
         raise
 
 
