@@ -7,6 +7,7 @@ import functools
 import hashlib
 import shutil
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -46,6 +47,12 @@ def debian_package(version: str = "") -> Path:
         if not other.exists():
             _change_version(package, version, other)
         return other
+
+
+def find_previous_release() -> str:
+    """Return the commit of the last release."""
+    program = "from scripts.checks.release_check import RELEASES; print([*RELEASES.values()][-1])"
+    return subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True).strip()
 
 
 def released_package(commit: str) -> Path:

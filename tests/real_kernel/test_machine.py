@@ -8,15 +8,13 @@ Both start with the previous release. All tests share them, after the tutorial's
 import hashlib
 import json
 import re
-import subprocess
-import sys
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from serfmp import __version__
-from tests.harness.debian import debian_package, install_package, released_package
+from tests.harness.debian import debian_package, find_previous_release, install_package, released_package
 from tests.harness.hosts import hosts
 from tests.harness.machine import DEADLINE_S, MEMORY_MIB, machine
 from tests.harness.programs import require
@@ -44,12 +42,6 @@ OLD_NUMBER, OLD_KINDS = 500, "value tag registration"
 
 SETTINGS_OF_LB = """event_handlers = ["member-leave,member-failed=echo $SERF_EVENT >>/var/lib/serfmp/departures"]"""
 SETTINGS_OF_WEB1 = 'tags_file = "/var/lib/serfmp/tags.json"'
-
-
-def find_previous_release():
-    """Return the commit of the last release."""
-    program = "from scripts.checks.release_check import RELEASES; print([*RELEASES.values()][-1])"
-    return subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True).strip()
 
 
 def wait_until(condition, what):
