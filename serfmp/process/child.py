@@ -311,4 +311,5 @@ def _run(control_descriptor: int) -> int:
         child.log_exception()
         return EXIT_CRASHED
     child.log_sink.flush()
+    child.send_control(frames.Stopped())
     return 0

@@ -95,6 +95,10 @@ class Stop(Frame, frozen=True):
     """Whether the node has finished leaving the cluster."""
 
 
+class Stopped(Frame, frozen=True):
+    """The child has finished its work. It cannot exit while one of its threads hangs on a disk."""
+
+
 class Reconfigure(Frame, frozen=True):
     """Announces configuration changes after a reload. The detector also sends it when keys or tags change."""
 

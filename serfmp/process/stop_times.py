@@ -16,7 +16,7 @@ TERM_TIME: Final = 2.0
 """From SIGTERM to SIGKILL, for scripts that still run after `script_grace`."""
 
 KILL_TIME: Final = 1.0
-"""For a killed process to exit. One that hangs in the kernel outlives SIGKILL, and is left behind."""
+"""For a killed or finished process to exit. One that hangs in the kernel outlives SIGKILL, and is left behind."""
 
 ANSWER_TIME: Final = 0.5
 """For a worker to pass its last query responses to the detector."""
@@ -35,6 +35,9 @@ SNAPSHOT_TIME: Final = 2 * STOP_GRACE
 
 OUTPUT_TIME: Final = 1.0
 """For the supervisor to write the rest of its standard output, and again for its standard error."""
+
+TERMINAL_TIME: Final = 20.0
+"""The same for a terminal that reads slowly but steadily, such as a serial console. A unit has no terminal."""
 
 MARGIN: Final = 2.0
 """Added to a sum of steps, because processes on a busy host wait for a processor."""

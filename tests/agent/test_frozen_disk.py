@@ -1,4 +1,4 @@
-"""An agent whose runtime directory is on a disk that hangs."""
+"""An agent whose runtime or state directory is on a disk that hangs."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from serfmp.client import Client
 from tests.harness import Endpoint, Launcher, eventually
 from tests.harness.disks import FreezableDisk, MountError, freezable_disk
 
@@ -45,3 +46,20 @@ def test_a_stopped_agent_frees_its_ports_while_the_disk_hangs(launch: Launcher, 
         eventually(lambda e=endpoint, k=kind: is_free(e, k), DEADLINE_S, f"{endpoint} is free")  # type: ignore[misc]
     disk.thaw()
     assert agent.wait_exit(DEADLINE_S) == 1
+
+
+@pytest.mark.root
+def test_a_worker_that_hangs_on_the_disk_does_not_hold_up_the_stop(launch: Launcher, disk: FreezableDisk) -> None:
+    extra = ["-orchestration", f"-state-dir={disk.path}/state", "-script-grace=1h"]
+    agent = launch.serfmp("one", extra=extra, handlers=["value:k=touch began; until [ -e go ]; do sleep 0.05; done"])
+    with Client(str(agent.options.rpc)) as client:
+        client.set_value("k", b"")
+    eventually((agent.options.directory / "began").exists, DEADLINE_S, "the handler runs")
+    disk.freeze()
+    try:
+        (agent.options.directory / "go").touch()
+        agent.signal(signal.SIGTERM)
+        agent.wait_log("shutdown complete", DEADLINE_S)
+    finally:
+        disk.thaw()
+    assert "worker-0 has stopped but cannot exit" in agent.log()

@@ -17,6 +17,7 @@ def test_each_request_is_in_the_union_by_which_the_detector_decodes_them():
 def test_requests_with_the_same_fields_arrive_as_their_own_classes():
     sent = [
         requests.LeaveRequest(),
+        requests.ShutdownRequest(),
         requests.FlushRequest(),
         requests.RestartRequest(),
         requests.WhyRequest("a"),

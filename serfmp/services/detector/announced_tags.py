@@ -111,6 +111,8 @@ class AnnouncedTags(Announcer):
         """Maps the ID of each service awaiting its first health check to its previous tag, if any."""
         self._awaited_timer = NO_TIMER
         self._passing_at_stop = b""
+        self.is_stopping = False
+        """Whether the agent is shutting down. Results then stop arriving, so no deadline expires."""
         self._checks_file = StoredState(context, CHECKS_FILE, lambda: self._passing_at_stop)
         self._save_services()
         # Only the first detector of an agent. A later detector has the deadlines from the journal.
@@ -330,13 +332,14 @@ class AnnouncedTags(Announcer):
 
     def _expire_results(self) -> None:
         context = self._context
-        for name in [name for name, end in self._deadlines.items() if end <= context.now]:
+        deadlines = {} if self.is_stopping else self._deadlines
+        for name in [name for name, end in deadlines.items() if end <= context.now]:
             self._set_deadline(name, None)
             context.count("serfmp.services.expired")
             context.log("WARN", "agent", f"Service {name} is down: its worker has stopped reporting check results")
         self._deadline_timer.cancel()
-        if self._deadlines:
-            self._deadline_timer = context.timers.at(min(self._deadlines.values()), self._expire_results)
+        if deadlines:
+            self._deadline_timer = context.timers.at(min(deadlines.values()), self._expire_results)
         self._plan_update()
 
     # --- drains -------------------------------------------------------------------------------------------------------

@@ -72,6 +72,8 @@ class Registry:
         self._heartbeats: dict[str, float] = {}
         """When this detector process last received a heartbeat, by check ID. Checks without one yet are absent."""
         self._timer = NO_TIMER
+        self.is_stopping = False
+        """Whether the agent is shutting down. Results then stop arriving, so no deadline expires."""
         self.file = StoredState(context, REGISTRATIONS_FILE, self._encode)
         if file:
             self._restore(file)
@@ -321,6 +323,8 @@ class Registry:
             self._timer = self._context.timers.at(min(self._deadlines.values()), self._expire)
 
     def _expire(self) -> None:
+        if self.is_stopping:
+            return
         for kind, id in self._find_due():
             check = self._find_check(id)
             if check is not None and kind == _Deadline.REMOVAL:

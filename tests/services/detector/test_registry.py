@@ -13,7 +13,7 @@ from serfmp.model.registry_requests import (
     RegisterRequest,
     RemoveCheckRequest,
 )
-from serfmp.model.requests import DrainRequest, HealthRequest
+from serfmp.model.requests import DrainRequest, HealthRequest, ShutdownRequest
 from serfmp.model.services.record_versions import make_version
 from serfmp.model.services.records import INSTANCES_LIMIT
 from serfmp.model.services.registrations import parse_check, parse_registration
@@ -211,3 +211,13 @@ def test_checks_that_change_together_cost_one_new_record(node, monkeypatch):
     assert set(node.after(2).values()) == {"passing"}
     assert set(node.after(10).values()) == {"failing"}
     assert built == [20, 20]
+
+
+def test_no_deadline_expires_while_the_agent_waits_for_its_handlers():
+    cluster, (owner, reader) = start(2, services=(LocalService("db", 5432, is_checked=True),))
+    assert not register(cluster, owner, check={"ttl": "10s", "remove_after": "1m"})
+    (check,) = owner.running_core.table(REGISTRATIONS_TABLE)["web"].checks
+    for request in HeartbeatRequest(check.id, Verdict.PASSING), HealthRequest(("db",), (), 10.0), ShutdownRequest():
+        assert not ask(cluster, owner, request)
+    cluster.run(100)
+    assert states(reader, owner.name) == {"db": "passing", "web": "passing"}
