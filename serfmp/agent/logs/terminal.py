@@ -19,6 +19,7 @@ from serfmp.config.settings import AgentConfig
 from serfmp.process.frames import LogLine
 from serfmp.process.log import level_number, line_format
 from serfmp.process.loop import Loop
+from serfmp.process.stop_times import TERMINAL_TIME
 from serfmp.system.output import Output
 from serfmp.wire.address import join_host_port
 
@@ -125,13 +126,13 @@ class Terminal:
 
     def drain(self, seconds: float) -> None:
         """Wait until the queue is written, for at most `seconds`. On a terminal, any progress renews that time."""
-        deadline = time.monotonic() + seconds
+        deadline, latest = time.monotonic() + seconds, time.monotonic() + TERMINAL_TIME
         while self._queue and time.monotonic() < deadline:
             self._output.wait(0.05)
             queued = len(self._queue)
             self._flush()
             if self._is_terminal and len(self._queue) < queued:
-                deadline = time.monotonic() + seconds
+                deadline = min(time.monotonic() + seconds, latest)
         self._output.finish(max(0.0, deadline - time.monotonic()))
 
     def _write_log(self, line: str) -> None:
