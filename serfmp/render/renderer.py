@@ -116,6 +116,8 @@ class Renderer:
         self._groups = self._make_groups(is_strict=False)
         self._running: list[_Group] = []
         self._mode = Mode.ONCE
+        self._uncollected = 0
+        """Number of renders since the last garbage collection."""
         self._next_file_poll = math.inf
         self._began = time.monotonic()
         self._errors: list[UserError] = []
@@ -151,9 +153,11 @@ class Renderer:
 
     def _draft(self, group: _Group, *, locks: bool = True) -> tuple[list[Draft], View]:
         """Render a group's files in memory. Raise `UserError` if rendering fails, or `ClientError` if RPC fails."""
-        if self._mode is Mode.FOLLOW:
+        self._uncollected += 1
+        if self._mode is Mode.FOLLOW and self._uncollected >= len(self._groups):
             # Jinja's templates are reference cycles that hold a render's data. Python's collector counts objects rather
-            # than bytes, so it would let hundreds of renders pile up.
+            # than bytes, so it would let hundreds of renders pile up. One collection serves a render of all groups.
+            self._uncollected = 0
             gc.collect()
         for file in group.files:
             file.open(locks=locks)
