@@ -36,7 +36,10 @@ from serfmp.render.sandbox import SELF, Sandbox
 
 _INCLUDES: Final = (syntax.Include, syntax.Import, syntax.FromImport, syntax.Extends)
 
-_SPLIT_KEY: Final = re.compile(r"""\{[{%][^}]*?(?<![\w'"/-])(services|values|tags|meta)\.(\w+(?:[-/]\w+)+)""")
+_STRING_OR_TEXT: Final = re.compile(r"""'[^']*'|"[^"]*"|\{#.*?#\}|[}%]\}[^{]*|^[^{}]*(?=\{[{%])""")
+"""Matches the parts of a template's line that are not code."""
+
+_SPLIT_KEY: Final = re.compile(r"\b(services|values|tags|meta)\.(\w+[-/][\w./-]*\w)")
 """Matches `services.shop-api` or `values.app/color` in an expression, where Jinja subtracts or divides."""
 
 
@@ -174,24 +177,27 @@ class Source:
             self._warned_places.add(place)
             self._warn(f"{place}: {text}")
 
-    def _suggest_brackets(self) -> str:
+    def _suggest_brackets(self, path: str | None, number: int | None) -> str:
         # The error depends on the key: `shop-api` is an undefined name, `web-2` a wrong type, and `web-02` bad syntax.
-        for text in self.texts.values():
-            if found := _SPLIT_KEY.search(text):
-                mapping, key = found.groups()
-                return f"; Jinja reads {mapping}.{key} as arithmetic, so write {mapping}['{key}']"
-        return ""
+        lines = dict(enumerate(self._texts_by_path().get(path or "", "").split("\n"), 1))
+        found = _SPLIT_KEY.search(_STRING_OR_TEXT.sub(" ", lines.get(number or 0, "")))
+        return f"; Jinja reads {found[0]} as arithmetic, so write {found[1]}['{found[2]}']" if found else ""
+
+    def _texts_by_path(self) -> dict[str, str]:
+        return {str(self._path.parent / name.lstrip("/")): text for name, text in self.texts.items()}
 
     def _explain(self, error: Exception) -> UserError:
         if isinstance(error, jinja2.TemplateSyntaxError):
             is_go = any(re.search(r"\{\{-?\s*(range|with|if|key|end)\b[^(|}]", text) for text in self.texts.values())
             go_advice = "; this looks like consul-template's syntax, but serfmp uses Jinja"
-            advice = go_advice if is_go else self._suggest_brackets()
+            advice = go_advice if is_go else self._suggest_brackets(error.filename, error.lineno)
             return UserError(f"{error.filename or self._path}:{error.lineno}: {error.message}{advice}")
+        paths = self._texts_by_path()
+        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename in paths]
         text = str(error) or type(error).__name__
         if isinstance(error, jinja2.TemplateNotFound):
             text = f"template '{error.name}' not found"
-        elif advice := self._suggest_brackets():
+        elif frames and (advice := self._suggest_brackets(frames[-1].filename, frames[-1].lineno)):
             text += advice
         elif found := re.fullmatch(r"'_?(members|self|env|serial)' is undefined", text):
             text = f"'{found[1]}' is undefined; an imported file sees it only if the import ends with 'with context'"
@@ -199,7 +205,5 @@ class Source:
             text += "; the variables are members, self, services, values, env and serial"
         elif isinstance(error, RecursionError):
             text = "infinite recursion in a template or macro"
-        paths = {str(self._path.parent / name.lstrip("/")) for name in self.texts}
-        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename in paths]
         place = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else str(self._path)
         return UserError(text if text.startswith(f"{place}:") else f"{place}: {text}")

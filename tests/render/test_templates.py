@@ -310,10 +310,11 @@ def test_an_import_without_context_is_explained(tmp_path, name):
     ("expression", "remedy"),
     [
         ("services.shop-api | passing", "services['shop-api']"),
-        ("[] +\n services.shop-api-v2", "services['shop-api-v2']"),
+        ("[] + services.shop-api-v2", "services['shop-api-v2']"),
         ("services.web-2 | passing", "services['web-2']"),
         ("services.web-02", "services['web-02']"),
         ("services.shop-env", "services['shop-env']"),
+        ("values.app/config.json", "values['app/config.json']"),
         ("self.tags.rack-id", "tags['rack-id']"),
         ("values.web/max-age", "values['web/max-age']"),
     ],
@@ -324,6 +325,15 @@ def test_the_error_for_a_key_that_reads_as_arithmetic_shows_brackets(tmp_path, e
     assert str(raised.value).endswith(f"write {remedy}")
 
 
-def test_a_hyphen_in_text_or_a_string_does_not_change_an_error(tmp_path):
+@pytest.mark.parametrize(
+    "before",
+    [
+        "{{ 'http.services.my-site' }} services.my-site.example ",
+        "http.services.my-site = ",
+        "{# {{ services.my-site }} #}",
+        "{% raw %}{{ services.my-site }}{% endraw %}\n",
+    ],
+)
+def test_a_hyphen_in_text_or_a_string_does_not_change_an_error(tmp_path, before):
     with pytest.raises(UserError, match="'membres' is undefined; the variables are"):
-        render(tmp_path, "{{ 'services.my-site' }} services.my-site.example {{ membres }}")
+        render(tmp_path, before + "{{ membres }}")
