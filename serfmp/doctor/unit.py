@@ -142,7 +142,7 @@ def diagnose_version(running: str) -> Iterator[Finding]:
     if running != __version__:
         seen = f"the agent runs {running or 'an older version'}, but {__version__} is installed"
         restart = "run: systemctl restart serfmp" if unit.is_running() else "restart the agent"
-        advice = f"check the configuration with serfmp agent -check, then {restart}"
+        advice = f"unless the agent has its own installation, run serfmp agent -check, then {restart}"
         yield Finding("version", "compared the agent's version with this command's", Status.WARNING, seen, advice)
 
 
