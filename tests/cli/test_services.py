@@ -71,6 +71,16 @@ def test_instances_are_listed_with_the_results_of_local_checks(launch, one, ask)
     assert [item.value for item in offered][-2:] == ["db", "web"]  # after the operations
 
 
+def test_the_table_leaves_out_a_script_of_several_lines(launch, tmp_path, ask):
+    (tmp_path / "web.json").write_text(
+        json.dumps({"services": [{"name": "web", "port": 80, "check": {"run": ":\ntrue"}}]})
+    )
+    agent = launch.serfmp("a", extra=[f"-config-file={tmp_path}/web.json"])
+    wait_for_states(ask, agent, {"web a": "passing"})
+    assert ask(agent, "services")[1].splitlines()[1].endswith(" run: ok")
+    assert ":\ntrue" in listed(ask, agent)[0]["check"]["check"]
+
+
 def test_a_name_without_instances_is_an_error_on_stderr(one, ask):
     hint = f"Try: serfmp services web -rpc-addr={one.options.rpc}\n"
     assert ask(one, "services", "webb") == (1, "", f"No member offers the service webb (did you mean web?)\n{hint}")

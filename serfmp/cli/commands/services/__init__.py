@@ -210,7 +210,9 @@ def _print(
         fields |= {"check": None if worst is None else _check_map(worst), "drain": drain or None}
         fields |= {"checks": [_check_map(check) for check in checks], "unknown": unknown or None}
         maps.append(fields | plain)
-        results = [f"{check.check}: {describe_check(check)}" for check in checks]
+        # A script of several lines would make the table too wide to read.
+        labels = ["run" if form == "text" and "\n" in check.check.strip() else check.check for check in checks]
+        results = [f"{label}: {describe_check(check)}" for label, check in zip(labels, checks, strict=True)]
         cells = plain | {
             "rtt": None if trip is None else f"{trip * 1000:.1f} ms",
             "tags": _shorten(",".join(found.tags)) if form == "text" else ",".join(found.tags),
