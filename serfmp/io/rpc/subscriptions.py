@@ -33,6 +33,7 @@ QUEUE_LIMIT: Final[
 """Maximum number of events queued for a stream. All streams share the encoded events.
 
 The detector can send 1,024 events before this process writes any, so a reader that keeps up needs more room than that.
+Streams that stall at different times hold different events, which the estimate omits: 27 MiB each with 9 kB events.
 """
 
 MONITOR_LIMIT: Final[
