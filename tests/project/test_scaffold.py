@@ -30,7 +30,7 @@ def is_sleep(node: ast.AST) -> bool:
 
 
 def test_no_test_sleeps() -> None:
-    harness = set((ROOT / "tests/harness").glob("*.py")) - set((ROOT / "tests/harness").glob("test_*.py"))
+    harness = set((ROOT / "tests/harness").rglob("*.py")) - set((ROOT / "tests/harness").glob("test_*.py"))
     texts = {path: path.read_text() for path in set((ROOT / "tests").rglob("*.py")) - harness}
     offenders = {
         f"{path.relative_to(ROOT)}:{node.lineno}"
