@@ -3,11 +3,13 @@
 import asyncio
 import os
 import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from serfmp.client import AsyncClient, Client
+from serfmp.io.rpc.event_rate import FREE_BURST
 from tests.harness import eventually
 from tests.harness.cluster import wait_alive
 
@@ -46,12 +48,29 @@ def test_pipelined_calls_and_short_time_limits_do_not_time_out(agent):
 
 @pytest.mark.release
 def test_hundreds_of_waiting_senders_survive_a_killed_detector(agent):
-    stream, payloads = agent.stream("user:job"), [b"%400d" % number for number in range(500)]
+    stream, killed, answered = agent.stream("user:job"), threading.Event(), [[] for _ in range(200)]
     (detector,) = agent.pids_by_role()["detector"]
-    with Client(str(agent.options.rpc)) as client, ThreadPoolExecutor(200) as pool:
-        calls = [pool.submit(client.event, "job", payload, coalesce=False) for payload in payloads]
-        eventually(lambda: len(stream.user_events) > sum(call.done() for call in calls) + 50, 60, "answers wait")
-        os.kill(detector, signal.SIGKILL)
-        assert [call.exception() for call in calls] == [None] * len(calls)
-    eventually(lambda: len(dict(stream.user_events)) == len(payloads), 60, "all events")
-    assert len(stream.user_events) == len(payloads)
+
+    def send(sender):
+        # Only a connection that floods has to wait, and a shared client would spread the events over many.
+        with Client(str(agent.options.rpc)) as client:
+            while not killed.is_set():
+                payload = b"%200d%200d" % (sender, len(answered[sender]))
+                client.event("job", payload, coalesce=False)
+                answered[sender].append(payload)
+
+    def do_most_wait():
+        streamed, counts = len(stream.user_events), [len(payloads) for payloads in answered]
+        return min(counts) > FREE_BURST and streamed > sum(counts) + 150
+
+    with ThreadPoolExecutor(len(answered)) as pool:
+        senders = [pool.submit(send, sender) for sender in range(len(answered))]
+        try:
+            eventually(do_most_wait, 60, "answers wait")
+            os.kill(detector, signal.SIGKILL)
+        finally:
+            killed.set()
+    assert [sender.exception() for sender in senders] == [None] * len(senders)
+    count = sum(map(len, answered))
+    eventually(lambda: len(dict(stream.user_events)) == count, 60, "all events")
+    assert len(stream.user_events) == count
