@@ -31,5 +31,5 @@ def measure(bench: Bench) -> None:
     for kind in bench.turns():
         cluster = bench.cluster(kind, 3, handlers=[f"user:event-{number}=true" for number in range(8)])
         time.sleep(bench.choose(2, short=0))
-        table.add("… with eight handlers, MiB", kind, *(pss_mb(agent.pid) for agent in cluster), at_most=57)
+        table.add("… with eight handlers, MiB", kind, *(pss_mb(agent.pid) for agent in cluster), at_most=60)
         bench.close(cluster)

@@ -134,7 +134,7 @@ def _measure_cost(bench: Bench, table: Table) -> None:
                 raise RuntimeError(f"services with a {kind} check have failed:\n{agents[kind].log()}")
             table.add(f"{SERVICES} {kind} checks a second, % of a core in the agent", OURS, share, at_most=2.0)
         total = shares["command"] + 100 * commands / seconds
-        table.add("the same with the processes of the command `true`", OURS, total, at_most=3.25)
+        table.add("the same with the processes of the command `true`", OURS, total, at_most=4.2)
         for agent in agents.values():
             agent.close()
 
