@@ -9,7 +9,9 @@ over TCP. The peer replies with the entries missing from that list. If the peer 
 hash list.
 
 A node sends at most one hash list per `HAVE_INTERVAL`, so that a new member downloads the store only once. Other peers
-with different checksums wait in a queue, and are skipped if the checksums match by their turn.
+with different checksums wait in a queue, and are skipped if the checksums match by their turn. On a slow link the
+download takes longer than that interval, so a new member keeps asking the same peer, its *source*. A peer ignores
+requests for entries that it is still sending, whereas each further peer would send all of them again.
 """
 
 from __future__ import annotations
@@ -42,6 +44,16 @@ PROMPT_INTERVAL: Final = 0.1
 HAVE_INTERVAL: Final = 1.0
 """Minimum seconds between the full syncs that a node starts when a peer's key-value checksum differs from its own."""
 
+SOURCE_ROUND_TRIPS: Final = 100
+"""Round trips for which a node keeps asking the same peer during its first sync.
+
+The detector cannot see a transfer's progress, so it cannot tell a slow source from one that a firewall blocks. On a LAN,
+this time is shorter than `HAVE_INTERVAL`, so such a source causes no delay.
+"""
+
+SOURCE_TIMEOUTS: Final = 6
+"""Maximum time for which a node keeps asking the same peer, in stream timeouts, which are longer on slow links."""
+
 DIFFERENCES_LIMIT: Final[Annotated[int, Bound("the oldest waits for a later digest")]] = 4
 """Maximum number of peers queued for a key-value sync because their maps differ."""
 
@@ -58,6 +70,7 @@ class _Difference(NamedTuple):
     peer: str
     is_reply: bool
     """Whether the peer started this sync by sending its entry hashes."""
+    sync_state: SyncState
 
 
 class ValueExchange:
@@ -85,6 +98,9 @@ class ValueExchange:
         self._next_prompt = self._next_have = -math.inf
         self._differences: dict[int, _Difference] = {}
         """The peers to sync with, keyed by the checksum of their store, oldest first."""
+        self._source = ""
+        """The peer that was last chosen to send the missing entries."""
+        self._source_since = self._source_until = -math.inf
         self._transfers: set[str] = set()
         """The peers to which entries are being sent."""
         self.sync_state = SyncState.SURE
@@ -142,17 +158,18 @@ class ValueExchange:
         """Merge the entries that a peer gossiped, and schedule a full sync if the checksums still differ."""
         # First, because the entries in the packet are often all that made the sums differ.
         self._merge(digest.entries, digest.sender)
-        self._note_difference(digest.total, digest.sender, is_reply=False)
+        self._note_difference(digest.total, digest)
 
     # --- haves --------------------------------------------------------------------------------------------------------
 
-    def _note_difference(self, total: int, peer: str, *, is_reply: bool) -> None:
+    def _note_difference(self, total: int, message: ValuesDigest | ValuesHave) -> None:
+        peer = message.sender
         if total == self._values.total:
             return
         # Only the latest sum of a peer counts. Peers with equal sums have the same entries, so one of them is enough.
         self._differences = {other: found for other, found in self._differences.items() if found.peer != peer}
         self._differences.pop(total, None)
-        self._differences[total] = _Difference(peer, is_reply)
+        self._differences[total] = _Difference(peer, isinstance(message, ValuesHave), message.sync_state)
         if len(self._differences) > DIFFERENCES_LIMIT:
             del self._differences[next(iter(self._differences))]
         if self._have_timer.callback is None:
@@ -165,18 +182,43 @@ class ValueExchange:
             return
         # The newest, because the older sums may be earlier states of the same map.
         _, difference = self._differences.popitem()
+        if not self._has_source():
+            # A peer that is still downloading the store itself has only a part of it.
+            self._source = "" if difference.sync_state is SyncState.PARTIAL else difference.peer
+            self._source_since, self._source_until = self._context.now, -math.inf
         self._next_have = self._context.now + HAVE_INTERVAL
         self._have_timer = self._context.timers.at(self._next_have, self._send_have)
         self.send_have(difference.peer, is_reply=difference.is_reply)
 
+    def _has_source(self) -> bool:
+        """Return whether the entries of the first sync may still be on their way."""
+        is_waiting = self.sync_state is not SyncState.SURE and self._context.now < self._source_until
+        return is_waiting and self._peers.endpoint(self._source) is not None
+
     def send_have(self, peer: str, *, is_reply: bool = False, extra: bytes = b"") -> None:
         """Send a peer the hashes of all local entries, to request any missing entries.
 
-        Pass a fake hash as `extra` to make the peer send its hashes too.
+        Pass a fake hash as `extra` to make the peer send its hashes too. While entries may be on their way, their
+        source is asked instead of `peer`.
         """
-        self._context.count("serfmp.values.comparisons")
+        context, began = self._context, self._context.now
+        if self._has_source():
+            peer = self._source
+
+        def on_sent(is_written: bool) -> None:
+            if peer != self._source:
+                return
+            if is_written:
+                # Connecting takes a round trip, which grows when the entries fill the link.
+                round_trip = context.now - began
+                seconds = min(SOURCE_ROUND_TRIPS * round_trip, SOURCE_TIMEOUTS * context.profile.stream_timeout)
+                self._source_until = max(self._source_until, self._source_since + seconds)
+            else:
+                self._source_until = -math.inf
+
+        context.count("serfmp.values.comparisons")
         hashes = b"".join(entry.digest for entry in self._values.entries.values())
-        self._peers.send_stream(peer, ValuesHave(self._own, hashes + extra, is_reply, self.sync_state))
+        self._peers.send_stream(peer, ValuesHave(self._own, hashes + extra, is_reply, self.sync_state), on_sent)
 
     def receive_have(self, have: ValuesHave) -> None:
         """Send the entries that the peer lacks, and ask for the entries that only the peer has."""
@@ -186,7 +228,7 @@ class ValueExchange:
         shared = len(entries) - len(lacking)
         # A reply gets no reply: its sender has had our have, and has sent what we lack.
         if len(theirs) > shared and not have.is_reply:
-            self._note_difference(sum_hashes(theirs), have.sender, is_reply=True)
+            self._note_difference(sum_hashes(theirs), have)
         if len(self._transfers) >= TRANSFERS_LIMIT:
             self._context.count("serfmp.values.busy")
         elif have.sender not in self._transfers:  # otherwise it would get the entries that are on their way twice
