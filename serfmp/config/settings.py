@@ -147,7 +147,7 @@ class AgentConfig(Struct, frozen=True):
     push_pull_interval: Annotated[float, _timing(
         "Interval between full state syncs (anti-entropy) with a random member.", 86400.0)] = 0.0
     stream_timeout: Annotated[float, _timing(
-        "TCP connect, read and write timeout between agents.", 3600.0)] = 0.0
+        "TCP timeout between agents. In a join or a data transfer, only time without progress counts.", 3600.0)] = 0.0
 
     # --- members ------------------------------------------------------------------------------------------------------
 

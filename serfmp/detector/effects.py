@@ -49,6 +49,12 @@ class OpenStream(msgspec.Struct, frozen=True):
     request: bytes
     timeout: float
     reply: bool = True
+    allows_slow_transfer: bool = False
+    """Whether `timeout` limits only the time without progress.
+
+    Routine push/pulls must not set it. On a slow link they delay pings, and each false suspicion starts another one, so
+    only a fixed deadline keeps them from piling up.
+    """
 
 
 class AnswerStream(msgspec.Struct, frozen=True):

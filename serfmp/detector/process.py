@@ -230,7 +230,10 @@ class Detector:
 
     def _open_stream(self, effect: fx.OpenStream) -> None:
         host, port = effect.destination
-        self._gossip.send(frames.StreamOpen(effect.token, host, port, effect.request, effect.timeout, effect.reply))
+        frame = frames.StreamOpen(
+            effect.token, host, port, effect.request, effect.timeout, effect.reply, effect.allows_slow_transfer
+        )
+        self._gossip.send(frame)
 
     def _publish(self, effect: fx.Publish) -> None:
         event = effect.event

@@ -42,7 +42,7 @@ class Profile(Struct, frozen=True):
 
     name: str = "lan"
     stream_timeout: float = 10.0
-    """Timeout for a whole TCP exchange: connecting, writing and reading."""
+    """Timeout for a TCP exchange. In a join or a data transfer, only time without progress counts."""
     indirect_checks: int = 3
     """Number of members that probe a target which did not answer (k of SWIM)."""
     retransmit_mult: int = 4

@@ -438,6 +438,8 @@ class StreamOpen(GossipFrame, frozen=True):
     request: bytes
     timeout: float
     reply: bool
+    allows_slow_transfer: bool = False
+    """Whether `timeout` limits only the time without progress."""
 
 
 class StreamReply(GossipFrame, frozen=True):

@@ -203,14 +203,21 @@ class Context:
         """Send a packet with only these messages, without piggybacking queued broadcasts."""
         self.effects.append(SendPacket(destination, messages, checksum=False))
 
-    def open_stream(self, destination: Endpoint, message: bytes, timeout: float, answered: StreamAnswer) -> int:
+    def open_stream(
+        self,
+        destination: Endpoint,
+        message: bytes,
+        timeout: float,
+        answered: StreamAnswer,
+        allows_slow_transfer: bool = False,
+    ) -> int:
         """Send a message by TCP, and pass the reply to `answered`.
 
         To cancel, delete the returned token from `streams`.
         """
         token = self.next_token()
         self.streams[token] = answered
-        self.effects.append(OpenStream(token, destination, message, timeout))
+        self.effects.append(OpenStream(token, destination, message, timeout, allows_slow_transfer=allows_slow_transfer))
         return token
 
     def send_by_stream(self, destination: Endpoint, payload: bytes, ended: Callable[[str], None]) -> None:
@@ -218,7 +225,8 @@ class Context:
         token = self.next_token()
         self.streams[token] = lambda _message, error, _fault: ended(error)
         message = encode_stream_user(payload)
-        self.effects.append(OpenStream(token, destination, message, self.profile.stream_timeout, reply=False))
+        timeout = self.profile.stream_timeout
+        self.effects.append(OpenStream(token, destination, message, timeout, reply=False, allows_slow_transfer=True))
 
     def ping_by_stream(
         self, ping: SentPing, destination: Endpoint, timeout: float, ended: Callable[[str, StreamFault], None]

@@ -222,7 +222,7 @@ class PushPull:
             ping = context.create_ping(name)
             context.ping_by_stream(ping, endpoint, timeout, identified)
         else:
-            self._with_local_state(join, lambda message: context.open_stream(endpoint, message, timeout, answered))
+            self._with_local_state(join, lambda state: context.open_stream(endpoint, state, timeout, answered, join))
 
     def inspect(
         self, endpoint: Endpoint, read: Callable[[PushPullReader], Iterator[int]], failed: Callable[[str], None]

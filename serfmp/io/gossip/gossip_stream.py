@@ -1,7 +1,7 @@
 """Implements the TCP connections (*streams*) used for gossip, and limits their memory and CPU use.
 
-A connection carries one request and at most one response, each with a deadline. Any host can connect, so no connection
-may monopolize a resource that honest peers need:
+A connection carries one request and at most one response, each with a deadline that progress can postpone (see
+`SLOWEST_RATE`). Any host can connect, so no connection may monopolize a resource that honest peers need:
 
 * Memory: streams, partly decompressed packets and large messages queued for the detector count against `HELD_LIMIT`.
   Above that limit, the slowest stream is closed.
@@ -80,6 +80,14 @@ MANY: Final = 16
 HEAD_START: Final = 1024
 """Bytes credited to each stream, so that a new stream is not immediately evicted as the slowest."""
 
+SLOWEST_RATE: Final = 512
+"""Bytes that postpone a stream's deadline by a second, so that a long message can cross a slow link.
+
+The deadline is never more than the stream's timeout away, so a peer that stops is still noticed in that time. Bytes
+count as sent once the kernel has them, so what it buffers must cross the link within one timeout. Sending less at a
+time would show more progress, but with jumbo frames, Nagle's algorithm then holds back each partial segment.
+"""
+
 DETECTOR_TIME: Final = 30.0
 """Seconds that the detector has to answer a stream.
 
@@ -125,6 +133,8 @@ class GossipStream:
         """Called when the connection is closed, for whatever reason."""
         self.fault: WireError | None = None
         """The error from decoding the peer's data, if that is why the connection failed."""
+        self.allows_slow_transfer = True
+        """Whether progress postpones the deadline."""
         self._open = True
         self._timeout = timeout
         self._deadline = self.began + timeout
@@ -238,6 +248,11 @@ class GossipStream:
         else:
             self.fail(text)
 
+    def _note_moved(self, size: int) -> None:
+        self.moved += size
+        if self.allows_slow_transfer:
+            self._deadline = min(self._deadline + size / SLOWEST_RATE, self._loop.clock() + self._timeout)
+
     def _on_timer(self) -> None:
         if self.at_detector:
             self._deadline = max(self._deadline, self.began + DETECTOR_TIME)
@@ -273,7 +288,7 @@ class GossipStream:
         try:
             while self._out:
                 sent = self._sock.send(self._out)
-                self.moved += sent
+                self._note_moved(sent)
                 del self._out[:sent]
         except BlockingIOError:
             return
@@ -297,7 +312,7 @@ class GossipStream:
         if not data:
             self.fail("EOF", StreamFault.CLOSED)
             return
-        self.moved += len(data)
+        self._note_moved(len(data))
         self.reader.add(data)
         self._limits.count(self)
         if self._open:

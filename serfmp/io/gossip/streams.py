@@ -147,6 +147,7 @@ class Streams:
             respond(message)
 
         stream.on_failure = on_failure
+        stream.allows_slow_transfer = frame.allows_slow_transfer
         if not stream.connect(frame.host, frame.port):
             return
         sealed = seal_stream(frame.request, self._format, outbound=True)
