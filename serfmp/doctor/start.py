@@ -45,6 +45,8 @@ PACKET_SIZE: Final = 150
 """Approximate size in bytes of a ping or ack packet, including headers."""
 EXCHANGE_SIZE: Final = 1000
 """Fixed overhead in bytes that each side sends in a push/pull state exchange, excluding member entries."""
+EVENT_HASHES_SIZE: Final = 4000
+"""Bytes that the hashes of the last 512 user events add to each push/pull that an agent starts, with headers."""
 MEMBER_SIZE: Final = 15
 """Bytes per member in a compressed push/pull state exchange."""
 PLAIN_MEMBER_SIZE: Final = 120
@@ -95,11 +97,13 @@ def diagnose_timing(config: AgentConfig) -> Finding:
     *traffic, most = [f"{idle_traffic(members, profile):,.0f}" for members in CLUSTER_SIZES]
     seen = f"a failed host is detected after {', '.join(times)}"
     seen += f"; an idle agent sends about {', '.join(traffic)} and {most} bytes per second"
+    seen += f", plus up to {EVENT_HASHES_SIZE / profile.push_pull_interval:,.0f} after user events"
+    seen += " (far more with members that run Serf or serfmp 1.0)"
     return Finding("failure detection", "calculated the detection times", Status.OK, seen)
 
 
 def idle_traffic(members: int, profile: Profile) -> float:
-    """Return the bytes that an agent sends per second while nothing changes: pings, acks and exchanges of state."""
+    """Return the bytes per second of an idle agent's pings, acks and exchanges of state, in a cluster without events."""
     # An agent starts one exchange in each interval, and answers another one.
     exchanges = 2 / (profile.push_pull_interval * interval_factor(members))
     per_member = MEMBER_SIZE if PLAIN_MEMBER_SIZE * members <= COMPRESS_UP_TO else PLAIN_MEMBER_SIZE

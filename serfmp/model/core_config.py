@@ -146,6 +146,8 @@ class Departures(Struct, frozen=True):
 
     Also, suspicions learned through push/pull do not count as independent confirmations.
     """
+    event_hashes: bool = True
+    """Whether a routine push/pull carries hashes of the recent user events, and the events only if a side lacks one."""
 
 
 class CoreConfig(Struct, frozen=True):

@@ -4,11 +4,13 @@ The state can contain tens of thousands of members, so it is read in slices of `
 so declared list lengths never drive allocation. Unexpected lists are not decoded, because they can expand seventyfold
 in memory. Empty slots of the event buffer are neither written nor returned.
 
-Serf lacks the fields `FailedMembers`, `Seeds` and `Age`, and ignores them. They are written only if they are not empty.
+Serf lacks the fields `FailedMembers`, `Seeds`, `Age`, `KnownEvents` and `LacksEvents`, and ignores them. They are
+written only if they are set.
 """
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import suppress
 from typing import Annotated, Any, Final, NamedTuple
@@ -53,7 +55,13 @@ FAILED_LIMIT: Final[Annotated[int, Bound("those that failed earlier are left out
 SEEDS_LIMIT: Final[Annotated[int, Bound("further ones are left out")]] = 64
 """Maximum number of seeds in a push/pull."""
 
+HASHES_LIMIT: Final[Annotated[int, Bound("the events themselves are sent")]] = 4096
+"""Maximum number of hashes of user events in a push/pull."""
+
 _DEAD: Final = 2
+
+_HASH: Final = struct.Struct(">HI")
+"""An entry of `KnownEvents.hashes`: how far the event's Lamport time is below the sender's clock, and its checksum."""
 
 
 class FailedMember(NamedTuple):
@@ -72,6 +80,17 @@ class EventSlot(msgspec.Struct, frozen=True):
     """Whole seconds since the sender received the newest item in `events`; 0 if unknown."""
 
 
+class KnownEvents(msgspec.Struct, frozen=True):
+    """Lists a node's recent user events without their contents, so that a peer can tell which side lacks one."""
+
+    first_wanted: int
+    """The node drops events below this Lamport time, for example because it joined later."""
+    first_offered: int
+    """The node does not pass on events below this Lamport time."""
+    hashes: tuple[tuple[int, int], ...]
+    """The Lamport time and the 32-bit checksum of each event."""
+
+
 class PushPullState(msgspec.Struct, frozen=True):
     """Serf's push/pull state: Lamport clocks, each member's status time, the members that left, and recent events."""
 
@@ -83,6 +102,9 @@ class PushPullState(msgspec.Struct, frozen=True):
     query_ltime: int = 0
     failed: tuple[FailedMember, ...] = ()
     seeds: tuple[str, ...] = ()
+    known_events: KnownEvents | None = None
+    lacks_events: bool | None = None
+    """Whether the sender needs the receiver's user events; None if it has not compared them."""
 
 
 def encode_push_pull_state(state: PushPullState) -> bytes:
@@ -108,6 +130,11 @@ def encode_push_pull_state(state: PushPullState) -> bytes:
         ]
     if state.seeds:
         body[b"Seeds"] = state.seeds[:SEEDS_LIMIT]
+    if (known := state.known_events) is not None:
+        hashes = b"".join(_HASH.pack(state.event_ltime - ltime, checksum) for ltime, checksum in known.hashes)
+        body[b"KnownEvents"] = {b"Hashes": hashes, b"Offered": known.first_offered, b"Wanted": known.first_wanted}
+    if state.lacks_events is not None:
+        body[b"LacksEvents"] = state.lacks_events
     data: bytes = new_packer().pack(body)  # a new one, because a packer keeps a buffer for its largest value
     return b"\x02" + data
 
@@ -147,8 +174,11 @@ def read_push_pull_state(data: bytes | memoryview) -> Generator[int, None, PushP
         yield 1
     seeds = tuple(text(seed) for part in _slices(fields.get(b"Seeds"), SEEDS_LIMIT) for seed in part)
     ltime, event_ltime, query_ltime = map(_read_time, map(fields.get, (b"LTime", b"EventLTime", b"QueryLTime")))
+    known = _read_known_events(fields[b"KnownEvents"], event_ltime) if b"KnownEvents" in fields else None
+    lacks = read_value(fields[b"LacksEvents"][:1]) is not False if b"LacksEvents" in fields else None
+    left, events = tuple(left_members), tuple(slots)
     return PushPullState(
-        ltime, status_ltimes, tuple(left_members), event_ltime, tuple(slots), query_ltime, tuple(failed), seeds
+        ltime, status_ltimes, left, event_ltime, events, query_ltime, tuple(failed), seeds, known, lacks
     )
 
 
@@ -166,6 +196,17 @@ def _read_failed(data: memoryview) -> FailedMember:
         raise WireError(f"a failed member's entry is too large ({len(data)} bytes; the maximum is {MAX_EVENT})")
     get = read_record(data).get
     return FailedMember(decode_push_pull_node(raw(get(b"Node"))).alive, u64(get(b"Age")))
+
+
+def _read_known_events(data: memoryview, event_ltime: int) -> KnownEvents:
+    if len(data) > MAX_EVENT:
+        raise WireError(f"the hashes of user events are too large ({len(data)} bytes; the maximum is {MAX_EVENT})")
+    get = read_record(data).get
+    packed = raw(get(b"Hashes"))
+    if len(packed) % _HASH.size:
+        raise WireError(f"the hashes of user events have {len(packed)} bytes, which is not a multiple of {_HASH.size}")
+    hashes = tuple((event_ltime - distance, checksum) for distance, checksum in _HASH.iter_unpack(packed))
+    return KnownEvents(u64(get(b"Wanted")), u64(get(b"Offered")), hashes)
 
 
 def _read_event(data: memoryview) -> tuple[str, bytes]:

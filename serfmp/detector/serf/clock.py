@@ -114,6 +114,11 @@ class MessageRing(Generic[Message]):
         """Iterate over the ring's non-empty entries, each holding the messages of one Lamport time."""
         return (slot for slot in self._slots if slot is not None)
 
+    @property
+    def first_accepted(self) -> int:
+        """The lowest Lamport time that `add` does not drop."""
+        return max(self.minimum, self.clock.time - len(self._slots))
+
     def messages(self) -> Iterator[Message]:
         """Iterate over all messages."""
         for slot in self:

@@ -93,6 +93,8 @@ class Search:
         """Endpoints of seeds that did not answer the last TCP ping."""
         self._busy: set[Endpoint | str] = set()
         """Addresses currently being contacted, and seeds currently being resolved."""
+        self._is_rejoining = False
+        """Whether state is being exchanged with a member that pinged this lone node."""
         self._began = context.now
         self._timer = NO_TIMER
         swim.joiner.on_end = self.seeds.note_join
@@ -340,7 +342,7 @@ class Search:
             return
         known = self._find_known().get(endpoint)
         if not serf.members.others_alive() and known is not None and known.fate is not Fate.LOST:
-            serf.withhold_events()
+            serf.event_sync.withhold()
         alive_before = serf.members.counts[MemberStatus.ALIVE]
 
         def end(error: str) -> None:
@@ -368,8 +370,31 @@ class Search:
         # Without a key, any host can name another one as the source of its ping.
         is_credible = context.config.trusts_peers or context.sender == endpoint
         if is_credible and not context.is_repeated("pinged while alone", period):
-            self._busy.add(endpoint)
-            self._swim.push_pull.exchange(endpoint, lambda _error: self._busy.discard(endpoint), join=True, name=name)
+            self._rejoin_through(name, endpoint)
+
+    def _rejoin_through(self, name: str, endpoint: Endpoint) -> None:
+        """Verify a member's name, then exchange state with it, unless such an exchange is already running.
+
+        On a slow link, one exchange per ping would make the copies of the state crowd each other out. The pings may
+        overlap, so that a member whose TCP port is blocked delays no other.
+        """
+        context = self._context
+        ping = context.create_ping(name)
+        context.forget_ping(ping)
+
+        def end(_error: str) -> None:
+            self._is_rejoining = False
+            self._busy.discard(endpoint)
+
+        def identified(error: str, _fault: StreamFault) -> None:
+            if error or self._is_rejoining:
+                self._busy.discard(endpoint)
+            else:
+                self._is_rejoining = True
+                self._swim.push_pull.exchange(endpoint, end, join=True)
+
+        self._busy.add(endpoint)
+        context.ping_by_stream(ping, endpoint, context.profile.stream_timeout, identified)
 
 
 def _endpoint(row: SerfMember) -> Endpoint:

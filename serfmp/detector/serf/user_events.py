@@ -100,9 +100,14 @@ class UserEvents:
         self._gossip.enqueue(self._queue, encode(User(encoded)), sender=sender)
         self.backpressure.reserve(len(encoded), is_relayed=not own)
 
+    @property
+    def first_recent(self) -> int:
+        """The lowest Lamport time that a push/pull covers."""
+        return self.clock.time - self._context.config.event_replay
+
     def slots(self) -> tuple[EventSlot, ...]:
         """Return the recent user events to send in a push/pull, grouped by Lamport time."""
-        oldest = self.clock.time - self._context.config.event_replay
+        oldest = self.first_recent
         return tuple(
             EventSlot(
                 slot.ltime,

@@ -6,10 +6,11 @@ changes to one node are merged into a single journal row by `Core.take_output`.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator
 from random import Random
-from typing import Annotated, Final, Protocol
+from typing import Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -39,6 +40,32 @@ LOG_LIMIT_KEYS: Final[Annotated[int, Bound("all are logged again")]] = 1024
 
 StreamAnswer = Callable[[Buffer | None, str, StreamFault], None]
 """Callback for an outbound stream's result: the reply or None, an error message, and the kind of error."""
+
+
+class EventContent(NamedTuple):
+    """What a push/pull message says about user events (see `serfmp.detector.serf.event_sync`)."""
+
+    has_events: bool
+    has_hashes: bool = False
+    lacks_events: bool | None = None
+    """Whether the local node needs the peer's events; None if it has not compared them."""
+
+
+AS_IN_SERF: Final = EventContent(has_events=True)
+HASHES_ONLY: Final = EventContent(has_events=False, has_hashes=True)
+REPAIR: Final = EventContent(has_events=True, lacks_events=False)
+"""The request that brings a peer the events it lacks. The two have just compared, so the answer needs none."""
+
+
+class Merged(NamedTuple):
+    """What remains to be done after a peer's push/pull state was merged."""
+
+    partners: int = 0
+    """Number of additional push/pulls needed to resynchronize diverged Lamport clocks."""
+    answer: EventContent = AS_IN_SERF
+    """After a request: what to answer."""
+    gap_since: float = math.inf
+    """After an answer: since when the local node has had a user event that the peer lacks."""
 
 
 class Delegate(Protocol):
@@ -75,7 +102,7 @@ class Delegate(Protocol):
     def ping_completed(self, node: str, round_trip: float, payload: bytes) -> None:
         """Handle a direct ack with its measured round trip in seconds."""
 
-    def local_state(self) -> bytes:
+    def local_state(self, join: bool, content: EventContent) -> bytes:
         """Encode the state that a push/pull carries beside the list of nodes."""
 
     def prepare_first_join(self, state: bytes | memoryview) -> Iterator[int]:
@@ -83,12 +110,11 @@ class Delegate(Protocol):
 
     def merge_state(
         self, state: bytes | memoryview, join: bool, source: Endpoint, started: bool, alone: bool
-    ) -> Generator[int, None, int]:
+    ) -> Generator[int, None, Merged]:
         """Merge a peer's push/pull state incrementally, yielding the number of entries handled in each step.
 
         `started` is true if the local node initiated the exchange, and therefore chose the address `source` itself.
-        `alone` is true if the local node had no live peers beforehand. Return the number of additional push/pulls
-        needed to resynchronize diverged Lamport clocks.
+        `alone` is true if the local node had no live peers beforehand.
         """
 
 

@@ -8,6 +8,9 @@ The responder merges before it answers, so that its answer contains its refutati
 If the initiator has to refute a claim in the answer, it sends back an alive message. A peer's report of a suspect or
 dead node can start a suspicion but never confirms one, because the report may be secondhand.
 
+A routine exchange leaves out the user events, and is followed by a second one if the responder lacks some (see
+`serfmp.detector.serf.event_sync`).
+
 A node without peers does not rebroadcast a long member list that it receives, because the listed members already know
 each other.
 
@@ -25,7 +28,7 @@ from typing import Annotated, Final
 from serfmp.bound import Bound
 from serfmp.detector.effects import AnswerStream, CloseStream, Endpoint
 from serfmp.detector.swim.admission import Admission
-from serfmp.detector.swim.context import Context
+from serfmp.detector.swim.context import AS_IN_SERF, HASHES_ONLY, REPAIR, Context, EventContent, Merged
 from serfmp.detector.swim.local_node import LocalNode
 from serfmp.detector.swim.membership import Membership
 from serfmp.detector.swim.node_table import NodeRow, NodeState
@@ -91,8 +94,8 @@ class PushPull:
         self._inbound = 0
         self._merges = 0
         """Number of times that this node has started to merge a peer's state."""
-        self._waiting: list[tuple[bool, Callable[[bytes], object]]] = []
-        """An (is_join, send function) pair for each push/pull waiting for the local state to be encoded."""
+        self._waiting: list[tuple[bool, EventContent, Callable[[bytes], object]]] = []
+        """The join flag, content and send function of each push/pull waiting for the local state to be encoded."""
         self._encoding = False
         self._catch_up_timer = NO_TIMER
         self._next_catch_up = -math.inf
@@ -172,9 +175,17 @@ class PushPull:
             ended()
 
         name = partner.name if partner.protocol_max >= STREAM_PROTOCOL else ""
-        self.exchange(partner.endpoint, done, join=False, name=name)
+        content = HASHES_ONLY if self._context.departures.event_hashes else AS_IN_SERF
+        self.exchange(partner.endpoint, done, join=False, name=name, content=content)
 
-    def exchange(self, endpoint: Endpoint, done: Callable[[str], None], join: bool, name: str = "") -> None:
+    def exchange(
+        self,
+        endpoint: Endpoint,
+        done: Callable[[str], None],
+        join: bool,
+        name: str = "",
+        content: EventContent = AS_IN_SERF,
+    ) -> None:
         """Exchange state with the node at this address. `done` gets an error message, or "" on success.
 
         With `name`, the node is pinged first, because agents answer only pings for their own name. Always pass `name`
@@ -187,7 +198,7 @@ class PushPull:
 
         def end(error: str, kind: StreamFault = StreamFault.OTHER) -> None:
             if join and kind is StreamFault.LOST:
-                self.exchange(endpoint, done, join, name)
+                self.exchange(endpoint, done, join, name, content)
                 return
             context.sample("memberlist.pushPullNode", (context.now - begun) * 1000)
             done(f"no response from '{name}' at that address: {error}" if name else error)
@@ -197,7 +208,15 @@ class PushPull:
             if error:
                 end(error, kind)
             else:
-                self.exchange(endpoint, done, join)
+                self.exchange(endpoint, done, join, content=content)
+
+        def merged(error: str, gap_since: float) -> None:
+            # An event that arrived after the request was sent is probably still on its way to the peer.
+            if content.has_hashes and gap_since <= begun:
+                context.count("serfmp.push_pull.repairs")
+                self.exchange(endpoint, done, join=False, content=REPAIR)
+            else:
+                end(error)
 
         def answered(message: Buffer | None, error: str, kind: StreamFault) -> None:
             if message is None:
@@ -210,7 +229,7 @@ class PushPull:
                 end(str(fault))
                 return
             if isinstance(answer, PushPullReader):
-                self._work.append(self._merge_answer(answer, join, endpoint, end))
+                self._work.append(self._merge_answer(answer, join, endpoint, merged))
             else:
                 end(
                     f"remote error: {answer.text}"
@@ -218,11 +237,14 @@ class PushPull:
                     else "the response is not a push/pull message"
                 )
 
+        def send(request: bytes) -> None:
+            context.open_stream(endpoint, request, timeout, answered, allows_slow_transfer=join)
+
         if name and context.departures.name_checks:
             ping = context.create_ping(name)
             context.ping_by_stream(ping, endpoint, timeout, identified)
         else:
-            self._with_local_state(join, lambda state: context.open_stream(endpoint, state, timeout, answered, join))
+            self._with_local_state(join, content, send)
 
     def inspect(
         self, endpoint: Endpoint, read: Callable[[PushPullReader], Iterator[int]], failed: Callable[[str], None]
@@ -243,13 +265,13 @@ class PushPull:
         self._context.open_stream(endpoint, empty, self._context.profile.stream_timeout, answered)
 
     def _merge_answer(
-        self, reader: PushPullReader, join: bool, endpoint: Endpoint, end: Callable[[str], None]
+        self, reader: PushPullReader, join: bool, endpoint: Endpoint, end: Callable[[str, float], None]
     ) -> Iterator[int]:
         refutations = self._local.refutations
-        error = yield from self._merge(reader, join, endpoint, started=True)
+        error, merged = yield from self._merge(reader, join, endpoint, started=True)
         if self._local.refutations != refutations and self._context.departures.reminders:
             self._context.send(endpoint, self._local.alive_message())
-        end(error)
+        end(error, merged.gap_since)
 
     # --- responder ----------------------------------------------------------------------------------------------------
 
@@ -272,8 +294,8 @@ class PushPull:
             context.effects.append(AnswerStream(stream, state))
 
         if not context.departures.careful_merges:
-            self._with_local_state(reader.join, send)
-        error = yield from self._merge(reader, reader.join, source, started=False)
+            self._with_local_state(reader.join, AS_IN_SERF, send)
+        error, merged = yield from self._merge(reader, reader.join, source, started=False)
         self._inbound -= 1
         if error:
             if not context.is_repeated(f"merge {source[0]}"):
@@ -281,19 +303,19 @@ class PushPull:
                 context.log("ERR", "memberlist", text)
             context.effects.append(CloseStream(stream))
         elif context.departures.careful_merges:
-            self._with_local_state(reader.join, send)
+            self._with_local_state(reader.join, merged.answer, send)
 
     # --- both ---------------------------------------------------------------------------------------------------------
 
-    def _with_local_state(self, join: bool, send: Callable[[bytes], object]) -> None:
+    def _with_local_state(self, join: bool, content: EventContent, send: Callable[[bytes], object]) -> None:
         """Encode this node's push/pull message and pass it to `send`.
 
         For a large cluster, `send` is called later, once calls to `PushPull.work` have finished the encoding.
         """
         if self._local.is_deferred:
-            self._local.after_deferral.append(lambda: self._with_local_state(join, send))
+            self._local.after_deferral.append(lambda: self._with_local_state(join, content, send))
             return
-        self._waiting.append((join, send))
+        self._waiting.append((join, content, send))
         if self._encoding:
             return
         self._encoding = True
@@ -320,20 +342,23 @@ class PushPull:
                 if not number % SLICE:
                     yield 1
             self._known = known
-            user_state = self._context.delegate.local_state()
-            yield STATE_PIECE_COST
-            body = b"".join((*entries, user_state))
-            self._context.gauge("memberlist.size.local", len(body))
-            messages: dict[bool, bytes] = {}
-            for join, send in waiting:
-                if join not in messages:
-                    message = push_pull_header(join, len(entries), len(user_state)) + body
-                    if self._context.config.keys and len(message) + OVERHEAD > MAX_FRAME:
-                        message = compress_message((yield from compress_in_steps(message)))
-                    messages[join] = message
-                send(messages[join])
+            messages: dict[tuple[bool, EventContent], bytes] = {}
+            for join, content, send in waiting:
+                if (join, content) not in messages:
+                    messages[join, content] = yield from self._encode_message(entries, join, content)
+                send(messages[join, content])
                 yield STATE_PIECE_COST
         self._encoding = False
+
+    def _encode_message(self, entries: list[bytes], join: bool, content: EventContent) -> Generator[int, None, bytes]:
+        user_state = self._context.delegate.local_state(join, content)
+        yield STATE_PIECE_COST
+        body = b"".join((*entries, user_state))
+        self._context.gauge("memberlist.size.local", len(body))
+        message = push_pull_header(join, len(entries), len(user_state)) + body
+        if self._context.config.keys and len(message) + OVERHEAD > MAX_FRAME:
+            return compress_message((yield from compress_in_steps(message)))
+        return message
 
     def work(self, budget: int) -> bool:
         """Merge or encode about `budget` entries, rotating between push/pulls. Return whether work remains."""
@@ -348,8 +373,8 @@ class PushPull:
 
     def _merge(
         self, reader: PushPullReader, join: bool, source: Endpoint, *, started: bool
-    ) -> Generator[int, None, str]:
-        """Merge the state of a peer. Return an error message, or "" on success."""
+    ) -> Generator[int, None, tuple[str, Merged]]:
+        """Merge the state of a peer. Return an error message, or "" on success, and what remains to be done."""
         context, alone = self._context, not self._choose_partners(1)
         number = self._merges = self._merges + 1
         is_first_list = reader.count > LONG_LIST and len(context.table) == 1 and len(self._work) == 1
@@ -364,15 +389,15 @@ class PushPull:
                     if entry.state < NodeState.DEAD and any(entry.alive.versions):
                         by_versions.setdefault(entry.alive.versions, entry.alive.node)
                 if len(by_versions) > MAX_VERSIONS:
-                    return f"members use more than {MAX_VERSIONS} combinations of protocol versions"
+                    return f"members use more than {MAX_VERSIONS} combinations of protocol versions", Merged()
                 yield 1 + len(entries)
         except RemoteError as fault:
-            return str(fault)
+            return str(fault), Merged()
         for row in context.table:
             if not row.gone:
                 by_versions.setdefault(row.versions, row.name)
         if incompatible := find_incompatible(by_versions):
-            return incompatible
+            return incompatible, Merged()
         reader.restart()
         # Before the entries, because gossip to the peer begins as soon as it is in the table.
         if join and not started and alone and reader.count == 1:
@@ -388,10 +413,11 @@ class PushPull:
             yield 1 + len(entries)
         if reader.skipped:
             context.count("serfmp.push_pull.skipped", reader.skipped)
-        if reader.user_state:
-            partners = yield from context.delegate.merge_state(reader.user_state, join, source, started, alone)
-            self.refresh(partners, source[0])
-        return ""
+        if not reader.user_state:
+            return "", Merged()
+        merged = yield from context.delegate.merge_state(reader.user_state, join, source, started, alone)
+        self.refresh(merged.partners, source[0])
+        return "", merged
 
     def _is_known(self, entry: bytes) -> bool:
         """Return whether a peer's encoded push/pull entry matches our own entry for an alive node."""

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from serfmp.model.questions import Body
 
 JOIN_TIMEOUT: Final = 60.0
-"""Timeout in seconds for a join request, which waits for other nodes."""
+"""Seconds after which a client is told that its join is unfinished. The join itself continues."""
 
 SENDER_LENGTH: Final = 300
 """Maximum logged length of the sender name (`By`) that a client supplies."""
@@ -94,6 +94,8 @@ class ClusterCommands(CommandGroup):
 
         def respond(value: int | None, error: str) -> None:
             reached = value or 0
+            if value is None and not error:
+                error = f"timed out after {JOIN_TIMEOUT:g} s, but the agent keeps trying; check the member list later"
             if reached:
                 self._log("INFO", f"joined: {reached} nodes")
             if error:
@@ -101,7 +103,7 @@ class ClusterCommands(CommandGroup):
             client.answer_with(request, rpc.Joined(Num=reached), error)
 
         if addresses:
-            self._ask(client, request, JoinRequest(addresses, replay), JOIN_TIMEOUT, respond)
+            self._ask(client, request, JoinRequest(addresses, replay), JOIN_TIMEOUT, respond, timeout_is_error=False)
         else:
             respond(0, "")
 

@@ -47,8 +47,8 @@ HAVE_INTERVAL: Final = 1.0
 SOURCE_ROUND_TRIPS: Final = 100
 """Round trips for which a node keeps asking the same peer during its first sync.
 
-The detector cannot see a transfer's progress, so it cannot tell a slow source from one that a firewall blocks. On a LAN,
-this time is shorter than `HAVE_INTERVAL`, so such a source causes no delay.
+The detector cannot see a transfer's progress, so it cannot tell a slow source from one that a firewall blocks. On a
+LAN, this time is shorter than `HAVE_INTERVAL`, so such a source causes no delay.
 """
 
 SOURCE_TIMEOUTS: Final = 6

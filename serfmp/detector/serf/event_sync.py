@@ -1,0 +1,88 @@
+"""Decides which push/pull messages carry user events (docs/internals/protocol/serf.md, Push/pull state).
+
+Serf sends its recent events in both directions of every push/pull, however old they are. Here a routine push/pull
+carries them only to a node that lacks one:
+
+1. The request has a hash of each recent event instead.
+2. The answer has the responder's events if the initiator lacks one, and says whether the responder lacks one.
+3. If it does, the initiator sends its events in a second push/pull, whose answer has none.
+
+A join carries the events in both directions, unless the joining node says that it would skip them anyway.
+
+A message carries all recent events or none. If it had only some, the receiver could run an older one later, and a new
+host could not tell from their ages where its own history begins.
+
+Serf and serfmp 1.0 ignore the hashes, and answer with their events. These show what such a peer lacks, but not from
+which Lamport time it wants events. We assume that it wants none older than its oldest, as is true of a host that joined
+later. Otherwise it gets them in the next push/pull that it starts.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from zlib import crc32
+
+from serfmp.detector.journal import KnownEvent
+from serfmp.detector.serf.user_events import UserEvents
+from serfmp.detector.swim.context import AS_IN_SERF, Context, EventContent
+from serfmp.wire.serf_state import HASHES_LIMIT, EventSlot, KnownEvents, PushPullState
+
+
+def _hash(event: KnownEvent) -> tuple[int, int]:
+    """Return an event's Lamport time and checksum. CRC-32 is enough, because few events share a Lamport time."""
+    name = event.name.encode(errors="surrogateescape")
+    return event.ltime, crc32(event.payload, crc32(name, len(name)))
+
+
+class EventSync:
+    """Compares the local user events with a peer's, for push/pulls."""
+
+    def __init__(self, context: Context, events: UserEvents) -> None:
+        self._context = context
+        self._events = events
+        self._first_offered = 0
+        """Lamport time from which user events are passed on."""
+
+    def withhold(self) -> None:
+        """Exclude past user events from future push/pulls, so that rejoining members do not handle them again."""
+        self._first_offered = self._events.clock.time
+
+    def describe(self, content: EventContent) -> tuple[tuple[EventSlot, ...], KnownEvents | None]:
+        """Return the events and the hashes for a push/pull message."""
+        if content.has_hashes:
+            recent = self._find_events(self._events.first_recent)
+            if len(recent) <= HASHES_LIMIT:
+                return (), KnownEvents(self._events.ring.minimum, self._first_offered, tuple(map(_hash, recent)))
+        elif not content.has_events:
+            return (), None
+        return tuple(slot for slot in self._events.slots() if slot.ltime >= self._first_offered), None
+
+    def plan_answer(self, request: PushPullState) -> EventContent:
+        """Return what the answer to a merged request must say about user events."""
+        known = request.known_events
+        if not self._context.departures.event_hashes:
+            return AS_IN_SERF
+        if known is None:
+            return EventContent(has_events=request.lacks_events is not False)
+        theirs = set(known.hashes)
+        peer_lacks = any(_hash(event) not in theirs for event in self._find_offered(known.first_wanted))
+        first = max(known.first_offered, self._events.ring.first_accepted)
+        wanted = {(ltime, checksum) for ltime, checksum in theirs if ltime >= first}
+        times = {ltime for ltime, _ in wanted}
+        held = (_hash(event) for event in self._events.ring.messages() if event.ltime in times)
+        return EventContent(has_events=peer_lacks, lacks_events=bool(wanted.difference(held)))
+
+    def find_gap(self, answer: PushPullState) -> float:
+        """Return since when this node has had an event that the sender of an answer lacks, or infinity."""
+        if answer.lacks_events is not None:
+            return -math.inf if answer.lacks_events else math.inf
+        theirs = {(slot.ltime, key) for slot in answer.events for key in slot.events}
+        offered = self._find_offered(min((slot.ltime for slot in answer.events), default=0))
+        return min((event.time for event in offered if (event.ltime, event.key) not in theirs), default=math.inf)
+
+    def _find_offered(self, first_wanted: int) -> Iterable[KnownEvent]:
+        return self._find_events(max(first_wanted, self._first_offered, self._events.first_recent))
+
+    def _find_events(self, first: int) -> list[KnownEvent]:
+        return [event for slot in self._events.ring if slot.ltime >= first for event in slot.messages.values()]

@@ -1,0 +1,169 @@
+"""Which push/pull messages carry user events."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from serfmp.detector.effects import AnswerStream
+from serfmp.model.core_config import Departures
+from serfmp.model.events import UserEventReceived
+from serfmp.model.requests import JoinRequest
+from serfmp.wire.serf_messages import UserEvent
+from serfmp.wire.serf_state import HASHES_LIMIT
+from tests.detector.rig import PORT, Rig, address_of
+
+OLD = Departures(event_hashes=False)
+NEW = Departures()
+
+
+def node(name, events=(), departures=NEW, is_new=False, **config):
+    """Return a node that has received `events`, which are pairs of Lamport time and payload."""
+    rig = Rig(node=name, address=address_of(name), departures=departures, replay_on_join=not is_new, **config)
+    receive(rig, events)
+    return rig
+
+
+def receive(rig, events):
+    for ltime, payload in events:
+        rig.serf(UserEvent(ltime, "deploy", payload, False))
+
+
+def finish_work(rig):
+    while rig.core.work(rig.now, 1000):
+        pass
+
+
+def carry(one, other, streams):
+    """Let `other` answer these push/pulls of `one`, and those that follow. Return all messages in order."""
+    messages = []
+    for stream in streams:
+        other.core.receive_stream(1, stream.request, ("127.0.0.9", 40000), other.now)
+        finish_work(other)
+        (answer,) = [effect.reply for effect in other.take() if isinstance(effect, AnswerStream)]
+        one.core.stream_replied(stream.token, answer, "", now=one.now)
+        finish_work(one)
+        messages += [stream.request, answer, *carry(one, other, one.exchanges())]
+    return messages
+
+
+def begin(one, other):
+    name = other.core._context.config.node
+    one.alive(name)
+    one.core._swim.push_pull.exchange_with(one.node(name))
+    return one.exchanges()
+
+
+def exchange(one, other):
+    """Run a routine push/pull. Return for each of its messages whether it has events."""
+    return [b"deploy" in message for message in carry(one, other, begin(one, other))]
+
+
+def ran(rig):
+    rig.take()
+    events = [getattr(effect, "event", None) for effect in rig.effects]
+    return [(event.ltime, event.payload) for event in events if isinstance(event, UserEventReceived)]
+
+
+A, B, C = (1, b"a"), (2, b"b"), (2, b"c")
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "peer", "has_events"),
+    [
+        ([A, B], [A, B], NEW, [False, False]),
+        ([A], [A, B], NEW, [False, True]),
+        ([A, B], [A], NEW, [False, False, True, False]),
+        ([A, B], [B], NEW, [False, False, True, False]),
+        ([A, B], [A, C], NEW, [False, True, True, False]),
+        ([A, B], [A, B], OLD, [False, True]),
+        ([A, B], [A, C], OLD, [False, True, True, True]),
+        ([A], [], OLD, [False, False, True, True]),
+    ],
+)
+def test_events_travel_only_to_a_node_that_lacks_one(ours, theirs, peer, has_events):
+    one, other = node("one", ours), node("other", theirs, peer)
+    assert exchange(one, other) == has_events
+    assert set(ran(one)) == set(ran(other)) == {*ours, *theirs}
+    assert exchange(one, other) == [False, peer is OLD]
+
+
+def test_an_old_peer_gets_an_event_before_its_oldest_in_an_exchange_that_it_starts():
+    one, old = node("one", [A, B]), node("old", [B], OLD)
+    assert exchange(one, old) == [False, True]
+    assert exchange(old, one) == [True, True]
+    assert ran(old) == [B, A]
+
+
+@pytest.mark.parametrize("peer", [NEW, OLD])
+def test_an_event_that_is_on_its_way_starts_no_repair(peer):
+    one, other = node("one", [A]), node("other", [A], peer)
+    streams = begin(one, other)
+    one.now += 0.1
+    receive(one, [B])
+    assert len(carry(one, other, streams)) == 2
+
+
+def test_a_node_with_too_many_events_for_hashes_sends_the_events():
+    events = [(1 + number % 500, b"%d" % number) for number in range(HASHES_LIMIT + 1)]
+    one, other = node("one", events), node("other")
+    assert exchange(one, other) == [True, True]
+    assert len(ran(other)) == len(events)
+
+
+@pytest.mark.parametrize("replay", [False, True])
+def test_the_answer_to_a_join_has_events_only_if_they_are_wanted(replay):
+    new, seed = node("new", is_new=True), node("seed", [A, B])
+    new.core.request(("rpc", 1, 1), JoinRequest((f"127.0.0.9:{PORT}",), replay), new.now)
+    assert [b"deploy" in message for message in carry(new, seed, new.exchanges())] == [False, replay]
+    assert exchange(new, seed) == exchange(seed, new) == [False, False]
+    assert ran(new) == ([A, B] if replay else [])
+
+
+def test_a_slow_join_replays_events_although_a_member_found_the_new_host_first():
+    new, member = node("new", is_new=True), node("member", [A, B])
+    new.core.request(("rpc", 1, 1), JoinRequest((f"127.0.0.9:{PORT}",), replay=True), new.now)
+    exchange(member, new)
+    assert ran(new) == [A, B]
+
+
+EVENTS = st.lists(st.tuples(st.sampled_from([1, 2, 3, 4, 400, 515, 700]), st.sampled_from([b"", b"a"])), max_size=5)
+PAST = st.fixed_dictionaries(
+    {
+        "before": EVENTS,
+        "withholds": st.booleans(),
+        "minimum": st.integers(0, 4),
+        "after": EVENTS,
+        "age": st.sampled_from([0, 100]),
+        "config": st.fixed_dictionaries(
+            {
+                "is_new": st.booleans(),
+                "keys": st.sampled_from([(), (bytes(16),)]),
+                "seeds": st.sampled_from([(), ("127.0.0.9",)]),
+            }
+        ),
+    }
+)
+
+
+def node_with_past(name, past, departures):
+    rig = node(name, past["before"], departures, **past["config"])
+    if past["withholds"]:
+        rig.core._serf.event_sync.withhold()
+    rig.core._serf.events.ring.raise_minimum(min(past["minimum"], rig.core._serf.events.clock.time))
+    receive(rig, past["after"])
+    rig.now += past["age"]
+    return rig
+
+
+@given(PAST, PAST)
+def test_hashes_deliver_what_a_full_exchange_delivers_and_then_no_event_travels(ours, theirs):
+    results = []
+    for departures in OLD, NEW:
+        one, other = node_with_past("one", ours, departures), node_with_past("other", theirs, departures)
+        exchange(one, other)
+        if not ours["config"]["keys"] or not theirs["config"]["keys"]:
+            exchange(other, one)  # without a key, a node that is far behind trusts only an exchange that it starts
+        results.append((ran(one), ran(other)))
+    assert results[0] == results[1]
+    exchange(other, one)
+    assert exchange(one, other) == exchange(other, one) == [False, False]

@@ -1,0 +1,127 @@
+"""Push/pulls with hashes deliver the same user events as push/pulls that always carry all events, as in 1.0.
+
+Each history runs twice: once with a mix of versions, and once with 1.0's rule in place of the hashes. An event's fate
+often hangs on a race between gossip and a push/pull, so the runs can be compared event by event only if they keep the
+same timing. Therefore a repair, the second push/pull that 1.0 lacks, takes no time here.
+"""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from serfmp.detector.effects import AnswerStream, OpenStream
+from serfmp.model.core_config import Departures
+from serfmp.model.events import UserEventReceived
+from serfmp.sim.cluster import PORT, Cluster
+from serfmp.sim.comparison import SERF_RULES
+from serfmp.sim.network import Conditions, Network, Rule
+from serfmp.wire.snapshot import SnapshotState
+
+OLD = {"departures": Departures(event_hashes=False)}
+SEEDS = (f"127.0.0.1:{PORT}",)
+
+
+class InstantRepairs(Cluster):
+    """A cluster in which a repair takes neither time nor random numbers. Partitions still block it."""
+
+    def __init__(self, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self.repairs = set()
+
+    def perform(self, host, effect):
+        opens = isinstance(effect, OpenStream) and b"LacksEvents" in effect.request and not effect.allows_slow_transfer
+        network = self.network
+        if opens or (isinstance(effect, AnswerStream) and effect.stream in self.repairs):
+            self.network = Network(Random(0), Conditions(0, 0), self.scheduler)
+            self.network.cuts = network.cuts
+        last = self._last_stream
+        super().perform(host, effect)
+        self.network = network
+        if opens and self._last_stream > last:
+            self.repairs.add(self._last_stream)
+
+
+class History:
+    """A seeded sequence of events, partitions, firewalls, restarts and new hosts, and what each agent ran."""
+
+    def __init__(self, seed, has_hashes, make_cluster=InstantRepairs):
+        self.rng = rng = Random(seed)
+        one_way = rng.choice([0.001, 0.05, 0.125])
+        self.cluster = cluster = make_cluster(
+            seed, conditions=Conditions(one_way, 1.1 * one_way, rng.choice([0, 0.02, 0.1]))
+        )
+        current = {} if has_hashes else OLD
+        self.versions = rng.choice([[current], [current, OLD], [current, current, OLD, SERF_RULES]])
+        self.keys = rng.choice([(), (bytes(16),)])
+        self.sent_at = {}
+        self.started_at = {}
+        self.ran = {}
+        """The payloads that each agent got, by its name and the number of its start."""
+        cluster.on_event = self.record
+        for _ in range(rng.randint(3, 5)):
+            self.add_host()
+        cluster.run(5)
+        for _ in range(6):
+            rng.choice([self.isolate, self.isolate, self.block_udp, self.restart, self.kill, self.add_host])()
+            for _ in range(rng.randint(0, 3)):
+                cluster.run(rng.choice([0.1, 3, 10]))
+                self.send()
+            cluster.run(rng.choice([1, 10, 20]))
+            cluster.network.heal()
+            cluster.run(rng.choice([1, 10, 30]))
+        cluster.run(100)
+
+    def record(self, host, consumer, event):
+        if consumer == "rpc" and isinstance(event, UserEventReceived):
+            self.ran[host.name, host.life].append(event.payload)
+
+    def choose(self):
+        return self.rng.choice(list(self.cluster.hosts.values()))
+
+    def send(self):
+        payload = b"%03d" % len(self.sent_at)
+        self.sent_at[payload] = self.cluster.now
+        self.cluster.send_event(self.choose(), "deploy", payload)
+
+    def add_host(self):
+        name, version = f"n{len(self.cluster.hosts)}", self.rng.choice(self.versions)
+        self.join(self.cluster.add(name, keys=self.keys, seeds=self.rng.choice([(), SEEDS]), **version))
+
+    def join(self, host):
+        self.ran[host.name, host.life], self.started_at[host.name, host.life] = [], self.cluster.now
+        self.cluster.join(host, self.cluster.hosts["n1" if host.name == "n0" and host.life > 1 else "n0"], replay=False)
+
+    def isolate(self):
+        names = list(self.cluster.hosts)
+        group = self.rng.sample(names, self.rng.randint(1, len(names) // 2))
+        self.cluster.network.partition(group, set(names) - set(group))
+
+    def block_udp(self):
+        host = self.choose()
+        self.cluster.network.filter(self.cluster.hosts, [host.name], udp=Rule.DROP, tcp=Rule.ACCEPT)
+
+    def kill(self):
+        self.rng.choice([self.cluster.kill, self.cluster.restart_gossip])(self.choose())
+
+    def restart(self):
+        host, has_snapshot = self.choose(), self.rng.random() < 0.5
+        peers = {other.name: f"{other.endpoint[0]}:{PORT}" for other in self.cluster.running}
+        clocks = (time - 1 for time in host.running_core.serf.clocks)
+        host.snapshot = SnapshotState(peers, *clocks) if has_snapshot else None
+        self.cluster.crash(host)
+        self.cluster.run(self.rng.choice([0.5, 30]))
+        self.cluster.replace_agent(host)
+        self.join(host)
+
+    def faults(self):
+        """Return all that went wrong."""
+        found = set()
+        for agent, payloads in self.ran.items():
+            found |= {("twice", agent, payload) for payload, count in Counter(payloads).items() if count > 1}
+            found |= {("old", agent, payload) for payload in payloads if self.sent_at[payload] < self.started_at[agent]}
+            found |= {("order", agent, late) for at, late in enumerate(payloads) if late < max(payloads[: at + 1])}
+            if agent[1] == self.cluster.hosts[agent[0]].life:
+                due = {payload for payload, time in self.sent_at.items() if time >= self.started_at[agent]}
+                found |= {("lost", agent, payload) for payload in due - set(payloads)}
+        return found
