@@ -1,8 +1,9 @@
 """Push/pulls with hashes deliver the same user events as push/pulls that always carry all events, as in 1.0.
 
-Each history runs twice: once with a mix of versions, and once with 1.0's rule in place of the hashes. An event's fate
-often hangs on a race between gossip and a push/pull, so the runs can be compared event by event only if they keep the
-same timing. Therefore a repair, the second push/pull that 1.0 lacks, takes no time here.
+Each history runs twice: once with a mix of versions, and once with 1.0's rule in place of the hashes. Which of two
+events arrives first often hangs on a race between gossip and a push/pull, and the first repair changes all later
+timing. So the runs are compared by their totals.
+`tests/detector/serf/test_event_sync.py` compares single exchanges exactly.
 """
 
 from collections import Counter
@@ -10,45 +11,25 @@ from random import Random
 
 import pytest
 
-from serfmp.detector.effects import AnswerStream, OpenStream
 from serfmp.model.core_config import Departures
 from serfmp.model.events import UserEventReceived
 from serfmp.sim.cluster import PORT, Cluster
 from serfmp.sim.comparison import SERF_RULES
-from serfmp.sim.network import Conditions, Network, Rule
+from serfmp.sim.network import Conditions, Rule
 from serfmp.wire.snapshot import SnapshotState
+from tests.harness.tiers import long, release
 
 OLD = {"departures": Departures(event_hashes=False)}
 SEEDS = (f"127.0.0.1:{PORT}",)
 
 
-class InstantRepairs(Cluster):
-    """A cluster in which a repair takes neither time nor random numbers. Partitions still block it."""
-
-    def __init__(self, *arguments, **options):
-        super().__init__(*arguments, **options)
-        self.repairs = set()
-
-    def perform(self, host, effect):
-        opens = isinstance(effect, OpenStream) and b"LacksEvents" in effect.request and not effect.allows_slow_transfer
-        network = self.network
-        if opens or (isinstance(effect, AnswerStream) and effect.stream in self.repairs):
-            self.network = Network(Random(0), Conditions(0, 0), self.scheduler)
-            self.network.cuts = network.cuts
-        last = self._last_stream
-        super().perform(host, effect)
-        self.network = network
-        if opens and self._last_stream > last:
-            self.repairs.add(self._last_stream)
-
-
 class History:
     """A seeded sequence of events, partitions, firewalls, restarts and new hosts, and what each agent ran."""
 
-    def __init__(self, seed, has_hashes, make_cluster=InstantRepairs):
+    def __init__(self, seed, has_hashes):
         self.rng = rng = Random(seed)
         one_way = rng.choice([0.001, 0.05, 0.125])
-        self.cluster = cluster = make_cluster(
+        self.cluster = cluster = Cluster(
             seed, conditions=Conditions(one_way, 1.1 * one_way, rng.choice([0, 0.02, 0.1]))
         )
         current = {} if has_hashes else OLD
@@ -125,3 +106,14 @@ class History:
                 due = {payload for payload, time in self.sent_at.items() if time >= self.started_at[agent]}
                 found |= {("lost", agent, payload) for payload in due - set(payloads)}
         return found
+
+
+@pytest.mark.parametrize("seeds", [long(range(8), id="8"), release(range(8, 60), id="52")])
+def test_hashes_lose_repeat_and_reorder_no_more_events_than_full_exchanges(seeds):
+    ours, theirs = (
+        Counter(kind for seed in seeds for kind, _agent, _payload in History(seed, has_hashes).faults())
+        for has_hashes in (True, False)
+    )
+    assert theirs["order"], "the histories must make hosts miss events"
+    assert ours["order"] <= 1.1 * theirs["order"] + 3
+    assert [kind for kind in ("lost", "twice", "old") if ours[kind] > theirs[kind]] == []
