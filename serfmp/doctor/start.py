@@ -103,7 +103,7 @@ def diagnose_timing(config: AgentConfig) -> Finding:
 
 
 def idle_traffic(members: int, profile: Profile) -> float:
-    """Return the bytes per second of an idle agent's pings, acks and exchanges of state, in a cluster without events."""
+    """Return the bytes per second of an idle agent's pings, acks and push/pulls, in a cluster without events."""
     # An agent starts one exchange in each interval, and answers another one.
     exchanges = 2 / (profile.push_pull_interval * interval_factor(members))
     per_member = MEMBER_SIZE if PLAIN_MEMBER_SIZE * members <= COMPRESS_UP_TO else PLAIN_MEMBER_SIZE
