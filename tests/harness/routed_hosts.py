@@ -29,7 +29,7 @@ def router() -> Iterator[None]:
     with Path("/proc/thread-self/ns/net").open("rb") as home:
         _call("unshare", CLONE_NEWNET)
         try:
-            _ip("link set lo up", f"address add {ROUTER}/32 dev lo")
+            run_ip("link set lo up", f"address add {ROUTER}/32 dev lo")
             Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
             yield
         finally:
@@ -66,7 +66,8 @@ def _call(function: str, *arguments: int) -> None:
         raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
 
 
-def _ip(*commands: str) -> None:
+def run_ip(*commands: str) -> None:
+    """Run `ip` with each of these texts as arguments, in the network namespace of this thread."""
     subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
 
@@ -78,7 +79,7 @@ class RoutedHost:
         self.address = f"10.77.{number >> 8}.{number & 255}"
         self.namespace = stack.enter_context(NetworkNamespace())
         self._link = link = f"host{number}"
-        _ip(
+        run_ip(
             f"link add {link} type veth peer name eth0 netns {self.namespace.pid}",
             f"link set {link} up",
             f"route add {self.address}/32 dev {link}",
@@ -91,11 +92,11 @@ class RoutedHost:
 
     def lose(self) -> None:
         """Let the router drop all packets to this host."""
-        _ip(f"route replace blackhole {self.address}/32")
+        run_ip(f"route replace blackhole {self.address}/32")
 
     def reconnect(self) -> None:
         """Undo `lose`."""
-        _ip(f"route replace {self.address}/32 dev {self._link}")
+        run_ip(f"route replace {self.address}/32 dev {self._link}")
 
     def entered(self) -> AbstractContextManager[None]:
         """Move this thread to the host. Sockets and processes that it creates meanwhile stay there."""
