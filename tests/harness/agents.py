@@ -145,7 +145,7 @@ class Agent(AgentProcess):
         Peers can list the agent before that, but its join skips their events. Raise RuntimeError if the agent ends.
         """
         eventually(
-            lambda: STARTED in self.log() or self._fail_if_ended(), deadline_s, f"{self!r} has started", allows_slow_transfer=True
+            lambda: STARTED in self.log() or self._fail_if_ended(), deadline_s, f"{self!r} has started", is_patient=True
         )
         return self
 
@@ -162,7 +162,7 @@ class Agent(AgentProcess):
             deadline_s,
             f"{self!r} answers on {self.options.rpc}",
             ignoring=(OSError, ConnectionLost),
-            allows_slow_transfer=True,
+            is_patient=True,
         )
         return self
 

@@ -137,7 +137,7 @@ class Machine:
         with self.switch.entered(), self._console.open("ab") as console:
             self._qemu = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=console, stderr=console)
         eventually(
-            self._has_booted, DEADLINE_S, f"{NAME} has booted", ignoring=(OSError,), interval_s=1, allows_slow_transfer=True
+            self._has_booted, DEADLINE_S, f"{NAME} has booted", ignoring=(OSError,), interval_s=1, is_patient=True
         )
 
     def _has_booted(self) -> bool:

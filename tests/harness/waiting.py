@@ -48,15 +48,15 @@ def eventually(
     *,
     ignoring: tuple[type[Exception], ...] = (),
     interval_s: float = INTERVAL_S,
-    allows_slow_transfer: bool = False,
+    is_patient: bool = False,
 ) -> T:
     """Call `condition` until it returns a true value, at most for `deadline_s` seconds, and return that value.
 
     Exceptions of the types `ignoring` count as "not yet". Raise `NeverHeld` with `what` and the last value.
-    A wait that `allows_slow_transfer` keeps its deadline after another test has failed. Otherwise, on a busy machine, one
+    A wait that `is_patient` keeps its deadline after another test has failed. Otherwise, on a busy machine, one
     failure would fail every later test that starts an agent.
     """
-    if PATIENCE.missed_deadlines > TOLERATED_MISSES and deadline_s > SHORT_DEADLINE_S and not allows_slow_transfer:
+    if PATIENCE.missed_deadlines > TOLERATED_MISSES and deadline_s > SHORT_DEADLINE_S and not is_patient:
         what += f" (not {deadline_s:g} s, because an earlier test has missed its deadline; repair that one first)"
         deadline_s = SHORT_DEADLINE_S
     deadline = time.monotonic() + deadline_s

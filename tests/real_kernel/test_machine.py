@@ -45,7 +45,7 @@ SETTINGS_OF_WEB1 = 'tags_file = "/var/lib/serfmp/tags.json"'
 
 
 def wait_until(condition, what):
-    return eventually(condition, DEADLINE_S, what, interval_s=1, allows_slow_transfer=True)
+    return eventually(condition, DEADLINE_S, what, interval_s=1, is_patient=True)
 
 
 def follow(title, *booted):
