@@ -8,7 +8,15 @@ import pytest
 
 from serfmp.wire.errors import WireError
 from serfmp.wire.msgpack_raw import MAX_STRING
-from serfmp.wire.serf_state import MAX_EVENTS, MAX_MEMBERS, MAX_SLOTS, EventSlot, PushPullState, encode_push_pull_state
+from serfmp.wire.serf_state import (
+    MAX_EVENTS,
+    MAX_MEMBERS,
+    MAX_SLOTS,
+    EventSlot,
+    KnownEvents,
+    PushPullState,
+    encode_push_pull_state,
+)
 from tests.wire import vectors
 
 
@@ -25,6 +33,20 @@ def test_empty_slots_are_dropped_and_others_keep_their_order() -> None:
 
 def test_nil_is_an_empty_state() -> None:
     assert vectors.decode_push_pull_state(b"\x02\xc0") == PushPullState(0)
+
+
+@pytest.mark.parametrize("clock", [513, 2**64 - 1])
+@pytest.mark.parametrize("lacks_events", [None, False, True])
+def test_hashes_of_events_keep_their_lamport_times(clock: int, lacks_events: bool | None) -> None:
+    known = KnownEvents(3, clock, ((clock - 512, 0), (clock, 2**32 - 1)))
+    sent = PushPullState(1, event_ltime=clock, known_events=known, lacks_events=lacks_events)
+    assert vectors.decode_push_pull_state(encode_push_pull_state(sent)) == sent
+
+
+@pytest.mark.parametrize("known", [{"Hashes": bytes(7)}, {"Hashes": bytes(6 * 20_000)}, {"Wanted": -1}, "text"])
+def test_malformed_hashes_of_events_are_rejected(known: object) -> None:
+    with pytest.raises(WireError):
+        vectors.decode_push_pull_state(state(KnownEvents=known))
 
 
 def test_a_state_can_have_ten_thousand_members() -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from serfmp.io.gossip import gossip_stream, streams
-from serfmp.io.gossip.gossip_stream import DETECTOR_TIME
+from serfmp.io.gossip.gossip_stream import DETECTOR_TIME, SLOWEST_RATE
 from serfmp.io.gossip.streams import INBOUND_LIMIT, LOGGED_LINES
 from serfmp.process import frames
 from serfmp.process.loop import Loop
@@ -151,6 +151,33 @@ def test_the_detector_may_need_longer_for_an_answer_than_a_peer_for_its_request(
         server.run_until(lambda: is_closed(unanswered), "the deadline of the detector")
     finally:
         server.close()
+
+
+@pytest.mark.parametrize(("rate", "arrives"), [(SLOWEST_RATE, True), (SLOWEST_RATE // 4, False)])
+def test_a_long_message_may_exceed_the_timeout_unless_it_only_trickles(
+    server: Server, rate: int, arrives: bool
+) -> None:
+    message, step = push_pull(200 * SLOWEST_RATE), 20
+    peer = server.connect()
+    server.run_until_open(1)
+    (stream,) = server.streams._inbound.values()
+    for start in range(0, len(message), step * rate):
+        peer.sendall(message[start : start + step * rate])
+        sent = min(len(message), start + step * rate)
+        server.run_until(lambda: stream.moved == sent or is_closed(peer), "the part is read")  # noqa: B023
+        if is_closed(peer):
+            break
+        server.later += step * (sent < len(message))
+    server.run_until(lambda: server.arrived or is_closed(peer), "the stream has a result")
+    assert bool(server.arrived) == arrives
+
+
+def test_a_peer_that_stops_gets_one_timeout_however_much_it_has_sent(server: Server) -> None:
+    peer = server.connect(push_pull(MIB)[:-1])
+    server.run_until(lambda: [one for one in server.streams._inbound.values() if one.moved > MIB], "all is read")
+    server.later += 61
+    server.run_until(lambda: is_closed(peer), "the deadline")
+    assert "i/o timeout" in server.lines[-1]
 
 
 def test_a_stream_that_waits_for_the_detector_does_not_give_way(server: Server) -> None:

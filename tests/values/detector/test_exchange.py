@@ -2,6 +2,7 @@
 
 from serfmp.detector.effects import OpenStream, SendPacket
 from serfmp.model.requests import SetValueRequest
+from serfmp.sim.network import Conditions, Rule
 from serfmp.values.detector.exchange import DIGEST_PERIOD
 from serfmp.values.limits import VALUE_LIMIT
 from serfmp.values.messages import SyncState, ValuesHave, decode_values, encode_values
@@ -48,6 +49,39 @@ def test_a_newcomer_gets_a_full_map_once():
     cluster.run(10)
     parts, haves = 4, 2 * len(hosts)
     assert cluster.counters["user streams"] - before <= parts + haves
+
+
+def test_a_distant_newcomer_asks_one_peer_until_that_peer_fails():
+    cluster, hosts = start(4)
+    ask(cluster, hosts[0], SetValueRequest("a", bytes(VALUE_LIMIT)))
+    cluster.run(10)
+    cluster.network.conditions = Conditions(0.1, 0.1)
+    sources, perform = set(), cluster.perform
+
+    def stall_transfers(host, effect):
+        if isinstance(effect, OpenStream) and len(effect.request) > VALUE_LIMIT:
+            sources.add(host)
+        else:
+            perform(host, effect)
+
+    cluster.perform = stall_transfers
+    newcomer = cluster.add("new")
+    cluster.join(newcomer, hosts[0])
+    cluster.run(15)
+    (source,) = sources
+    cluster.perform = perform
+    cluster.crash(source, silent=True)
+    assert cluster.run_until(lambda: values(newcomer), 15)
+
+
+def test_a_newcomer_on_a_lan_does_not_wait_for_peers_that_cannot_connect_to_it():
+    cluster, hosts = start(3)
+    ask(cluster, hosts[0], SetValueRequest("a", bytes(VALUE_LIMIT)))
+    cluster.run(10)
+    newcomer = cluster.add("new")
+    cluster.network.filter([host.name for host in hosts[:2]], [newcomer.name], udp=Rule.ACCEPT, tcp=Rule.DROP)
+    cluster.join(newcomer, hosts[0])
+    assert cluster.run_until(lambda: values(newcomer), 10)
 
 
 def test_idle_members_repair_a_write_whose_digests_were_all_lost():
