@@ -7,13 +7,14 @@ control characters, which the operator's terminal would obey.
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # `signal` would add 1.5 % to `serfmp members`
+import io
 import os
 import re
 import sys
 import time
 from collections.abc import Iterable, Sequence
 from itertools import chain, repeat, zip_longest
-from typing import Final
+from typing import Any, Final
 
 from serfmp.cli import Plain
 from serfmp.cli.flags import invalid_format
@@ -37,6 +38,32 @@ _failure: Final[list[OSError]] = []
 """The first error raised while writing to stdout. Later output is discarded."""
 
 
+class _CompleteFile(io.FileIO):
+    """A file that writes all data, or raises an error.
+
+    `FileIO` writes only a part if the disk fills up, and `TextIOWrapper` ignores the count. It writes nothing to a full
+    pipe that another program has made non-blocking, as Node.js does. That mode is shared, so we must not change it.
+    """
+
+    def write(self, data: Any) -> int:
+        rest = memoryview(data).cast("B")
+        size = len(rest)
+        while rest:
+            if count := super().write(rest):
+                rest = rest[count:]
+            else:
+                time.sleep(0.005)  # on Windows, `select` does not support pipes
+        return size
+
+
+def _with_complete_writes(stream: io.TextIOWrapper) -> io.TextIOWrapper:
+    if not isinstance(getattr(stream.buffer, "raw", stream.buffer), io.FileIO):  # a Windows console
+        return stream
+    # `TextIOWrapper` batches writes itself. A `BufferedWriter` would repeat data if Ctrl-C interrupted our `write`.
+    file = _CompleteFile(stream.fileno(), "w", closefd=False)
+    return io.TextIOWrapper(file, "utf-8", line_buffering=stream.line_buffering, write_through=stream.write_through)
+
+
 def open_streams() -> None:
     """Reopen closed standard streams on /dev/null, and make output UTF-8 with LF line endings on all systems.
 
@@ -46,6 +73,8 @@ def open_streams() -> None:
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: PTH123, SIM115  open until the end
+        elif mode == "w" and getattr(sys, name) is getattr(sys, f"__{name}__"):
+            setattr(sys, name, _with_complete_writes(getattr(sys, name)))
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(encoding="utf-8", errors="surrogateescape", newline="\n")

@@ -18,7 +18,7 @@ import os
 import select
 import stat
 import time
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, cast
 
 from serfmp.bound import Bound
 from serfmp.config.text_errors import TextFileError, line_at
@@ -96,8 +96,16 @@ def find_path_fault(path: str) -> str:
 
 
 def read_stream(file: IO[bytes], name: str, limit: int = FILE_SIZE_LIMIT) -> bytes:
-    """Return the rest of an open file, such as standard input. Raise as `read_bytes` does."""
-    return _read_limited(file.read, name, limit)
+    """Return the content of an open file that was not read yet, such as standard input. Raise as `read_bytes` does."""
+    raw = getattr(file, "raw", file)  # with a buffer, input from a terminal would need a second Ctrl-D
+
+    def read(size: int) -> bytes:
+        # None is not the end: the pipe is empty, and another program has made it non-blocking.
+        while (chunk := cast("bytes | None", raw.read(size))) is None:
+            time.sleep(0.005)  # on Windows, `select` does not support pipes
+        return chunk
+
+    return _read_limited(read, name, limit)
 
 
 def _timed_reader(descriptor: int, path: str, timeout: float) -> Callable[[int], bytes]:

@@ -1,11 +1,14 @@
 """The contract of `serfmp.system.terminal` and `reload_signal`, and what commands make of it, on each back end."""
 
+import base64
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
+from serfmp.cli.commands.init.keys import read_key_file
 from serfmp.system import reload_signal, terminal
 from serfmp.system.keyboard import Keyboard
 
@@ -47,6 +50,64 @@ def test_a_reader_that_closes_the_pipe_is_no_error():
         program.stdin.write(b"help")
         program.stdin.close()
         assert (program.stderr.read(), program.wait(60)) == (b"", 0)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+@pytest.mark.parametrize(("stream", "function"), [("stdout", "say"), ("stderr", "complain")])
+def test_output_to_a_non_blocking_pipe_is_complete(stream, function, unbuffered):
+    code = f"from serfmp.cli import output as o; o.open_streams(); o.{function}('0123456789' * 20_000); o.flush()"
+    reader, writer = os.pipe()
+    if sys.platform != "win32":  # under Wine, a large write to a non-blocking pipe fails with EINVAL
+        os.set_blocking(writer, False)
+    with python(code, env={**os.environ, "PYTHONUNBUFFERED": unbuffered}, **{stream: writer}) as program:
+        os.close(writer)
+        data = b"".join(iter(lambda: os.read(reader, 16), b""))  # small reads keep the pipe full
+        os.close(reader)
+        assert (len(data), program.wait(60)) == (200_001, 0)
+        assert data == b"0123456789" * 20_000 + b"\n"
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a limit for the size of files")
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_a_command_fails_if_only_a_part_of_its_output_fits(tmp_path, unbuffered):
+    code = "import resource, sys; from serfmp.cli.main import main; sys.dont_write_bytecode = True; "
+    code += "resource.setrlimit(resource.RLIMIT_FSIZE, (100, 100)); sys.exit(main(['-h']))"
+    environment = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
+    with (
+        (tmp_path / "out").open("wb") as file,
+        python(code, stdout=file, stderr=subprocess.PIPE, env=environment) as program,
+    ):
+        assert (b"Error writing the output" in program.stderr.read(), program.wait(60)) == (True, 1)
+    assert (tmp_path / "out").stat().st_size == 100
+
+
+KEYS = [b"a" * 16, b"b" * 16]
+KEY_LINES = [base64.b64encode(key) + b"\n" for key in KEYS]
+
+
+@pytest.mark.skipif(not hasattr(os, "set_blocking"), reason="Windows needs Python 3.12")
+def test_input_from_a_non_blocking_pipe_is_complete(monkeypatch):
+    reader, writer = os.pipe()
+    os.set_blocking(reader, False)
+    os.write(writer, KEY_LINES[0])
+    with open(reader) as stream, ThreadPoolExecutor() as pool:  # noqa: PTH123
+        monkeypatch.setattr(sys, "stdin", stream)
+        keys = pool.submit(read_key_file, "-", print)
+        wait([keys], timeout=0.3)  # time for a faulty reader to take the empty pipe for the end
+        os.write(writer, KEY_LINES[1])
+        os.close(writer)
+        assert list(keys.result(60)) == KEYS
+
+
+@pytest.mark.skipif(not hasattr(os, "openpty"), reason="needs a pseudo-terminal")
+def test_one_ctrl_d_ends_the_input_from_a_terminal(monkeypatch):
+    ours, theirs = os.openpty()
+    with open(theirs) as stream, ThreadPoolExecutor() as pool, open(ours, "wb", buffering=0) as typed:  # noqa: PTH123
+        monkeypatch.setattr(sys, "stdin", stream)
+        typed.write(b"".join(KEY_LINES) + b"\x04")
+        assert list(pool.submit(read_key_file, "-", print).result(60)) == KEYS
 
 
 @pytest.mark.skipif(not hasattr(os, "openpty"), reason="needs a pseudo-terminal")

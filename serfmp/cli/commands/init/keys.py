@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.config.keyring import decode_key
-from serfmp.config.text_files import TextFileError, decode_text, read_bytes
+from serfmp.config.text_files import TextFileError, decode_text, read_bytes, read_stream
 from serfmp.errors import UserError, system_error_text
 from serfmp.wire.crypto import Keyring
 
@@ -78,7 +78,4 @@ def _read_input(note: Callable[[str], None]) -> bytes:
         raise TextFileError("-", "it is closed")
     if sys.stdin.isatty():
         note("Paste the key, then press Enter and Ctrl-D")
-    data = sys.stdin.buffer.read(KEY_FILE_LIMIT + 1)
-    if len(data) > KEY_FILE_LIMIT:
-        raise TextFileError("-", f"it is larger than {KEY_FILE_LIMIT} bytes")
-    return data
+    return read_stream(sys.stdin.buffer, "-", KEY_FILE_LIMIT)
