@@ -22,6 +22,7 @@ from serfmp.client import Client
 from serfmp.config.template import FILE_POLL
 from serfmp.render.commands import RunningCommand
 from serfmp.render.plan import PARTIAL_WAIT, ShellCommand
+from serfmp.text.escaping import ESCAPES_LIMIT
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import run_command
 from tests.harness.processes import is_running
@@ -108,6 +109,24 @@ def test_once_writes_the_file_and_a_dry_run_shows_what_would_change(
     assert run_command(agent, "render", *words, "-once", program=program).returncode == 0
     assert out.read_text() == f"alpha {agent.bind.host}\n"
     assert run_command(agent, "render", *words, "-dry-run", program=program).returncode == 0
+
+
+def test_a_dry_run_escapes_control_characters_only_on_a_terminal(
+    launch: Launcher, source: Path, tmp_path: Path
+) -> None:
+    agent = launch.serfmp("alpha", tags={"role": "web\x1b[8m"})
+    source.write_text("{{ members[0].tags.role }}\n")
+    (tmp_path / "out").write_bytes(b"old\r\n" * ESCAPES_LIMIT)
+    words = ["render", f"-rpc-addr={agent.options.rpc}", f"-template={source}:{tmp_path}/out", "-dry-run"]
+    assert "\n+web\x1b[8m\n" in run_command(agent, *words).stdout
+    ours, theirs = os.openpty()
+    shown = b""
+    with subprocess.Popen([sys.executable, "-m", "serfmp", *words], stdout=theirs), open(ours, "rb", 0) as screen:  # noqa: PTH123
+        os.close(theirs)
+        with contextlib.suppress(OSError):  # Linux reports the end as an error
+            while data := screen.read(65536):
+                shown += data
+    assert shown.splitlines()[-2:] == [rb"-old\r", rb"+web\x1b[8m"]
 
 
 def test_a_wrong_template_is_reported_and_changes_nothing(launch: Launcher, source: Path, tmp_path: Path) -> None:

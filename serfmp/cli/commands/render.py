@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import closing
 from difflib import unified_diff
 from functools import partial
@@ -23,6 +24,7 @@ from serfmp.render.renderer import Mode, Renderer
 from serfmp.render.settings import parse_template, read_templates
 from serfmp.render.status import UnitStatus
 from serfmp.system import reload_signal
+from serfmp.text.escaping import visible_lines
 
 HELD_CODE: Final = 3
 """Exit code if file updates are held back, because the agent may not know all members."""
@@ -127,7 +129,8 @@ def run(
                 _log("WARN", str(error))
                 return HELD_CODE
             diff = "".join(_diff(draft) for draft, _ in drafts)
-            write(diff)
+            # Line by line, or a long file with CRLF would count as binary data, and be shown as one line.
+            write("\n".join(map(visible_lines, diff.split("\n"))) if sys.stdout.isatty() else diff)
             return 2 if diff else 0
         if is_single:
             errors = renderer.run(Mode.HANDLER if handler else Mode.ONCE)
