@@ -126,3 +126,12 @@ def test_a_misplaced_summary_flag_does_not_print_the_version(capsys) -> None:
 def test_a_plain_query_prints_the_version_as_in_serf(capsys) -> None:
     assert main(["query", "-v", "q"]) == 0
     assert serfmp.__version__ in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("flags", "warns"), [(["-expect="], True), (["-expect", ""], True), (["-expect=1"], False), ([], False)]
+)
+def test_an_empty_expectation_gets_a_warning(flags, warns, capsys) -> None:
+    main(["query", "-rpc-addr=127.0.0.1:1", *flags, "q"])
+    out, errors = capsys.readouterr()
+    assert ("Error connecting" in out, "Warning: -expect is empty" in errors) == (True, warns)

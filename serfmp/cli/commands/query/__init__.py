@@ -89,7 +89,10 @@ class _QueryCommand(Command):
                 f"'-{name}' is not read as a flag, because it follows '{words[0]}'. To send it as the payload, put -- "
                 "before it"
             )
-        return super().find_mistakes(args)
+        values = self._read_flags(args)
+        if values.get("expect") == "" and not boolean(values.get("summary", "false")):
+            yield "-expect is empty, so the command succeeds even if no node responds"
+        yield from super().find_mistakes(args)
 
 
 @click.command(

@@ -361,6 +361,8 @@ def _read_options(tags: tuple[str, ...], **others: Any) -> RolloutOptions:
         raise UsageError(
             "-tag was given twice with the same key. To match any of several values, use -tag 'role=web|db'."
         )
+    if _given(["service"]) and not others["service"]:
+        confirm("-service is empty, so the rollout is not limited to the nodes of one service")
     return RolloutOptions(tags=by_key, **others)
 
 
