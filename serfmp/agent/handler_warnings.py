@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
 from serfmp.errors import UserError, system_error_text
@@ -11,7 +12,10 @@ from serfmp.system.commands import own_environment
 from serfmp.text.plurals import first_few
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from serfmp.config.settings import AgentConfig
+    from serfmp.model.handler_specs import HandlerSpec
 
 NAMED_HANDLERS: Final = 3
 """Maximum number of handlers to list when warning that secret environment variables are not passed to them."""
@@ -33,7 +37,25 @@ def describe_environment_files(config: AgentConfig) -> list[str]:
 
 
 def describe_withheld(config: AgentConfig) -> list[str]:
-    """Return a warning that lists the environment variables withheld from handlers, or [] if there are none."""
+    """Return warnings about the environment variables that handlers and checks will not receive."""
+    checks = [check.handler for service in config.services for check in service.checks]
+    return [
+        *_describe_values(config.handlers, "in the handler's 'env_file'"),
+        *_describe_values(checks, "in the agent's environment, and list only its name"),  # checks have no `env_file`
+        *_describe_secrets(config),
+    ]
+
+
+def _describe_values(specs: Iterable[HandlerSpec], where: str) -> list[str]:
+    # Only a variable's name is shown: in `TOKEN: c2VjcmV0=`, the secret stands before the `=`.
+    found = (re.match(r"([\w.-]+) *=", entry) for spec in specs for entry in spec.run.environment or ())
+    return [
+        f"'env' ignores {name}=…, because it only lists the variables to inherit; set {name} {where}"
+        for name in sorted({match[1] for match in found if match})
+    ]
+
+
+def _describe_secrets(config: AgentConfig) -> list[str]:
     specs = [spec for spec in config.handlers if spec.withholds_secrets(from_all=config.withhold_secrets)]
     if not specs:
         return []

@@ -84,6 +84,7 @@ def build_config(given: Mapping[str, Body], warn: Warn, *, accepts_expired: bool
         is_for_system = SETTINGS[key].value == "path" or key in {"interface", "mdns.interface", "monitor_group"}
         if is_for_system and (fault := find_path_fault(str(given[key]))):
             raise SettingError(key, f"Invalid {key}: {fault}")
+    _warn_of_tildes(given, warn)
     config = read_token_files(config, warn)
     if config.interface:
         with setting_errors("interface", "Invalid network interface: "):
@@ -179,6 +180,16 @@ def group_id(name: str) -> int:
         return named_group(name)
     except KeyError:
         raise UserError(f"there is no group '{name}' on this host; set monitor_group to an existing group") from None
+
+
+def _warn_of_tildes(given: Mapping[str, Body], warn: Warn) -> None:
+    """Warn of `-flag=~/x`, which bash does not expand. Expanding it here would hide data that is stored in `./~`."""
+    for key in sorted(given):
+        if SETTINGS[key].value == "path" and key != "state_dir" and str(given[key]).startswith("~"):
+            warn(
+                f"==> Warning: '~' is not expanded in {key}, so the path is relative to the working directory; use an "
+                "absolute path, and move any existing file there"
+            )
 
 
 def _warn_of_open_rpc(config: AgentConfig, warn: Warn) -> None:

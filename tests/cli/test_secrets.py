@@ -108,6 +108,13 @@ def test_a_secret_in_a_check_or_handler_is_not_printed(run, settings):
     assert WORD not in run(file=json.dumps(settings)) + run(**{variable_of(key): json.dumps(value)})
 
 
+def test_an_entry_of_env_with_a_value_gets_a_warning(run):
+    settings = {"event_handlers": [{"run": "true", "env": ["PATH", f"MODE={WORD}"]}]}
+    assert "'env' ignores MODE=" in run(file=json.dumps(settings))
+    settings = {"services": [{"name": "db", "port": 1, "check": {"run": "true", "env": [f"MODE={WORD}"]}}]}
+    assert "set MODE in the agent's environment" in run(file=json.dumps(settings))
+
+
 @pytest.mark.parametrize(
     ("line", "kept"),
     [

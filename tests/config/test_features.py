@@ -2,6 +2,7 @@
 
 import base64
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -119,3 +120,9 @@ def test_a_duration_without_a_unit_is_explained(tmp_path):
     (tmp_path / "a.toml").write_text("dns_ttl = 5")
     with pytest.raises(UserError, match=r'needs a unit and quotation marks, as in "5s"$'):
         build([str(tmp_path / "a.toml")])
+
+
+def test_a_tilde_that_is_not_expanded_gets_a_warning(capsys):
+    config = build(snapshot_path="~/x", runtime_dir="~deploy/run", state_dir="~/y", tags_file="./~/tags")
+    assert config.snapshot_path == "~/x"
+    assert re.findall(r"'~' is not expanded in (\w+)", capsys.readouterr().out) == ["runtime_dir", "snapshot_path"]
