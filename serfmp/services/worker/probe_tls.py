@@ -1,6 +1,9 @@
 """The TLS side of HTTPS checks. Only a worker with such a check imports it, because `ssl` takes megabytes."""
 
+from __future__ import annotations
+
 import ssl
+import threading
 from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Final
@@ -24,7 +27,15 @@ def load_context(tls: Tls) -> ssl.SSLContext:
         changed_at = Path(tls.authorities).stat().st_ctime_ns if tls.authorities else 0
     except OSError as error:
         raise UserError(f"tls_ca: cannot read '{tls.authorities}': {system_error_text(error)}") from None
-    return _cached_context(tls.authorities, changed_at, verifies=tls.verifies)
+    # `lru_cache` does not make a thread wait for another that loads the same context, so each would load a copy.
+    with _loading_lock(tls.authorities, verifies=tls.verifies):
+        return _cached_context(tls.authorities, changed_at, verifies=tls.verifies)
+
+
+@lru_cache(CONTEXTS_LIMIT)
+def _loading_lock(_authorities: str, *, verifies: bool) -> threading.Lock:  # noqa: ARG001  a part of the cache key
+    """Return the lock of one context, so that a file on a hung disk delays only its own checks."""
+    return threading.Lock()
 
 
 @lru_cache(CONTEXTS_LIMIT)
