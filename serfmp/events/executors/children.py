@@ -46,6 +46,10 @@ class Children:
         self._background = {pid: group for pid, group in self._background.items() if group.exists()}
         return len(self._background) + len(self._running)
 
+    def list_background(self) -> list[int]:
+        """Return the IDs of the process groups whose leader has exited."""
+        return list(self._background)
+
     def stop_background(self, stop: Callable[[Group], object]) -> None:
         """Apply `stop` (`Group.terminate` or `Group.kill`) to each process group whose leader has exited."""
         self.count_groups()
