@@ -16,11 +16,11 @@ from click.core import ParameterSource
 from serfmp.cli.flags import UsageError, boolean, duration, offer_paths
 from serfmp.client import Client, ClientError, DeadlineError, Query
 from serfmp.client.advice import connecting_with
-from serfmp.client.dial import CONTROL_SOCKET, DEFAULT_ADDRESS
+from serfmp.client.dial import DEFAULT_ADDRESS
 from serfmp.client.environment import choose_token, find_address
 from serfmp.client.errors import ErrorKind
 from serfmp.errors import UserError
-from serfmp.text.addresses import TLS_SCHEME, port_number, split_host_port, unix_path
+from serfmp.text.addresses import CONTROL_SOCKET, TLS_SCHEME, port_number, split_host_port, unix_path
 
 if TYPE_CHECKING:
     from serfmp.client import QueryAnswer, Tls

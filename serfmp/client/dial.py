@@ -18,9 +18,6 @@ from serfmp.wire.address import join_host_port
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:7373"
 
-CONTROL_SOCKET: Final = "/run/serfmp/control"
-"""The `control_socket` path that clients try by default."""
-
 DIAL_TIMEOUT_S: Final = 10.0
 """Timeout in seconds for connecting, and for sending a request."""
 

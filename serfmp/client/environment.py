@@ -10,10 +10,10 @@ import os
 from typing import Any, Final
 
 import serfmp.client
-from serfmp.client.dial import CONTROL_SOCKET, DEFAULT_ADDRESS
+from serfmp.client.dial import DEFAULT_ADDRESS
 from serfmp.client.errors import ArgumentError, ConnectError
 from serfmp.system.user import user_id
-from serfmp.text.addresses import TLS_SCHEME
+from serfmp.text.addresses import CONTROL_SOCKET, TLS_SCHEME
 
 _READ_SIZE: Final = 16384
 _TLS_VARIABLES: Final = ("SERF_RPC_TLS_CA", "SERF_RPC_TLS_CERT", "SERF_RPC_TLS_KEY", "SERF_RPC_TLS_SERVER_NAME")

@@ -21,7 +21,6 @@ from serfmp.agent.sockets import (
     listen_for_metrics,
     listen_for_rpc,
 )
-from serfmp.client.dial import CONTROL_SOCKET
 from serfmp.config.settings import AgentConfig
 from serfmp.config.timing import detection_times, timing_profile
 from serfmp.detector.swim.push_pull import interval_factor
@@ -31,6 +30,7 @@ from serfmp.model.core_config import Profile
 from serfmp.system.files import runtime_base
 from serfmp.system.paths import SOCKET_PATH_LIMIT
 from serfmp.system.sockets import unix_socket
+from serfmp.text.addresses import CONTROL_SOCKET
 from serfmp.wire.address import join_host_port
 from serfmp.wire.stream import COMPRESS_UP_TO
 

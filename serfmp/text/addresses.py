@@ -14,6 +14,9 @@ from serfmp.errors import UserError
 TLS_SCHEME: Final = "tls://"
 """Prefix of an RPC address to which clients connect with TLS."""
 
+CONTROL_SOCKET: Final = "/run/serfmp/control"
+"""The `control_socket` path that clients try by default."""
+
 _LONGEST_LABEL: Final = 63
 _LONGEST_PORT: Final = 1000
 """Maximum number of digits in a port, including leading zeros."""

@@ -14,6 +14,7 @@ import pytest
 
 from tests.harness import Agent, Launcher, LoopbackAllocator
 from tests.harness.agents import ROOT
+from tests.harness.commands import SERFMP, run_command
 
 pytestmark = pytest.mark.integration
 
@@ -128,3 +129,18 @@ def test_an_agent_joins_with_the_written_files(init: Init, site: Path, seed: Age
     launch.serfmp("new", extra=[f"-config-dir={site}"])
     seed.wait_statuses({"seed": "alive", "new": "alive"}, 30)
     assert seed.members()["new"].tags == {"role": "web"}
+
+
+def test_init_and_errors_name_the_flag_for_a_control_socket_that_commands_do_not_find(
+    launch: Launcher, loopback: LoopbackAllocator, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    site = tmp_path_factory.mktemp("s")  # a short path, for the socket
+    flag = f"-rpc-addr=unix://{site}/control"
+    addresses = [f"-bind={loopback.endpoint()}", f"-rpc-addr={loopback.endpoint()}"]
+    words = [*SERFMP, "init", f"-dir={site}", "-control-socket", *addresses]
+    assert flag in subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=60, check=True).stdout
+    agent = launch.serfmp("one", extra=[f"-control-socket={site}/control"])
+    refused = run_command(agent, "tags", "-set=a=b")
+    assert (refused.returncode, flag in refused.stdout, "sudo" in refused.stdout) == (1, True, False)
+    assert "-rpc-addr=unix://" in run_command(agent, "doctor").stdout.splitlines()[-1]
+    assert run_command(agent, "tags", flag, "-set=a=b").returncode == 0

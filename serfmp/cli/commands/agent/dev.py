@@ -9,11 +9,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from serfmp.cli.mistakes import warn
-from serfmp.client.dial import CONTROL_SOCKET, DEFAULT_ADDRESS
+from serfmp.client.dial import DEFAULT_ADDRESS
 from serfmp.config.features import DNS_PORT, HTTP_PORT
 from serfmp.config.settings import SETTINGS
 from serfmp.errors import UserError, system_error_text
 from serfmp.system.paths import temporary_base
+from serfmp.text.addresses import CONTROL_SOCKET
 
 
 @contextmanager

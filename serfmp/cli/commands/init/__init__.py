@@ -27,13 +27,13 @@ from serfmp.cli.connection import RpcOptions, connect
 from serfmp.cli.flags import duration, format_flag, offer_paths, switch
 from serfmp.cli.output import complain, go_json, say, try_flush
 from serfmp.client import ClientError
-from serfmp.client.dial import CONTROL_SOCKET
 from serfmp.config.settings import SETTINGS, AgentConfig
 from serfmp.config.tokens import own_token
 from serfmp.doctor.cluster import Subject, query_agent
 from serfmp.doctor.finding import Finding, Status, verdict
 from serfmp.errors import UserError
 from serfmp.system import unit
+from serfmp.text.addresses import CONTROL_SOCKET
 from serfmp.text.escaping import visible
 from serfmp.text.quoting import shell_line
 from serfmp.wire.address import to_text
@@ -130,7 +130,7 @@ def run(directory: str, form: str, seeds: tuple[str, ...], key_file: str | None,
     if form == "json":
         say(go_json(result))
     else:
-        _print(result, findings)
+        _print(result, findings, config.control_socket)
     return EXIT_NOT_HEALTHY if doctor.has_error(findings) else 0
 
 
@@ -243,13 +243,16 @@ def _find_endpoints(config: AgentConfig, subject: Subject | None) -> list[tuple[
     return [(to_text(address), config.advertise_port or config.bind_port)]
 
 
-def _print(result: dict[str, Any], findings: Sequence[Finding]) -> None:
+def _print(result: dict[str, Any], findings: Sequence[Finding], control_socket: str) -> None:
     problems = [finding for finding in findings if finding.status in {Status.WARNING, Status.ERROR}]
     if problems:
         say()
         doctor.print_findings(problems)
     if result["start_command"]:
         say(f"\nStart the agent:\n\n    {visible(result['start_command'])}")
+    if control_socket not in {"", CONTROL_SOCKET}:  # commands find only the default socket
+        say("\nTo control the agent, pass its control socket with -rpc-addr or in SERF_RPC_ADDR, as in:\n")
+        say(f"    {visible(shell_line('serfmp', 'doctor', f'-rpc-addr=unix://{control_socket}'))}")
     if doctor.has_error(findings):
         say("\nThe files were kept. Fix the error, then run serfmp init to check again.")
     else:
