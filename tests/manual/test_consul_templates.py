@@ -20,6 +20,7 @@ CASES = [
     ("ROWexists{% endif %}", "exists"),
     ("ROW{{ key }}={{ value }}{% endfor %}", "app/color=green"),
     ("<ROW>", "<>"),
+    ("{% set s = services.web[1] %}ROW", "v2"),
 ]
 """For each row of the table, a template around it, and the output."""
 
