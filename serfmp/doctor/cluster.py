@@ -22,9 +22,9 @@ from serfmp.client.advice import suggest
 from serfmp.client.protocol import is_serf
 from serfmp.config.environment import read_key
 from serfmp.config.keyring import decode_key, read_keyring_file
-from serfmp.doctor import gossip
+from serfmp.doctor import distance, gossip
 from serfmp.doctor.finding import SHOWN, Finding, Status, list_some
-from serfmp.doctor.gossip import FULL_PACKET, Failure, FailureKind
+from serfmp.doctor.gossip import FULL_PACKET, Failure, FailureKind, Reply
 from serfmp.doctor.start import diagnose_encryption
 from serfmp.errors import UserError
 from serfmp.text.plurals import counted
@@ -85,7 +85,7 @@ def read_packet_format(subject: Subject, keyring_file: str, label: str) -> Packe
     if subject.encrypted and not path and (key := read_key(os.environ)):  # as in the agent's container
         candidate = format_with(Keyring([decode_key(key)]))
         # After a rotation the key is out of date, and each port would seem to be closed.
-        if not gossip.ping([subject.own], candidate)[subject.own.name]:
+        if not gossip.ping([subject.own], candidate)[subject.own.name].error:
             return candidate
     return format_with(_read_keyring(path) if subject.encrypted else None)
 
@@ -104,7 +104,10 @@ def _diagnose_ports(subject: Subject, limit: int, packet_format: PacketFormat) -
     """Check whether agent and members can reach each other, and what the members know about the agent."""
     own = subject.own
     failed = [member for member in subject.members if member.status == "failed"]
-    findings = [_diagnose_own_ports(own, packet_format), _diagnose_failed_members(failed, limit, packet_format)]
+    findings = [
+        _diagnose_own_ports(own, packet_format),
+        _diagnose_failed_members(subject, failed, limit, packet_format),
+    ]
     peers = subject.choose_peers(limit)
     if not peers:
         advice = f"{counted(len(failed), 'member')} failed; {suggest('why', 'NODE')} shows the reason"
@@ -113,7 +116,8 @@ def _diagnose_ports(subject: Subject, limit: int, packet_format: PacketFormat) -
             *findings,
             Finding("ports", "contacted other members", Status.SKIPPED, "no other members are alive", advice),
         ]
-    lists = gossip.read_member_lists(peers, packet_format)
+    listings = gossip.read_member_lists(peers, packet_format)
+    lists = {name: listing.answer for name, listing in listings.items()}
     failures = {name: answer for name, answer in lists.items() if isinstance(answer, Failure)}
     tcp_errors = {name: failure.text for name, failure in failures.items()}
     tcp_advice = "allow TCP to the gossip port of these hosts"
@@ -121,33 +125,53 @@ def _diagnose_ports(subject: Subject, limit: int, packet_format: PacketFormat) -
         tcp_advice = (
             "a node that accepts connections but does not answer has a different key or label: check that both match"
         )
-    udp_errors = gossip.ping(peers, packet_format)
-    reachable = [peer for peer in peers if not udp_errors[peer.name]]
+    pings = gossip.ping(peers, packet_format, round_trip=max(listing.round_trip for listing in listings.values()))
+    reachable = [peer for peer in peers if not pings[peer.name].error]
+    round_trip = max((pings[peer.name].seconds for peer in reachable), default=0.0)
     return [
         *findings,
-        _diagnose_peers("udp", peers, udp_errors, "pinged {} by UDP", "allow UDP to the gossip port of these hosts"),
-        _diagnose_peers("tcp", peers, tcp_errors, "requested the member list of {} by TCP", tcp_advice),
         _diagnose_peers(
-            "udp back",
-            reachable,
-            gossip.ping_through(reachable, own, packet_format),
-            f"asked {{}} to ping this agent at {join_host_port(own.address, own.port)}",
-            "allow UDP from these hosts to this agent's gossip port, and check that they can reach its address",
+            "udp", peers, _errors(pings), "pinged {} by UDP", "allow UDP to the gossip port of these hosts"
         ),
-        _diagnose_mtu(subject, reachable, packet_format),
+        _diagnose_peers("tcp", peers, tcp_errors, "requested the member list of {} by TCP", tcp_advice),
+        *_diagnose_way_back(subject, reachable, pings, packet_format, round_trip),
+        _diagnose_mtu(subject, reachable, packet_format, round_trip),
         diagnose_name(own, {name: answer for name, answer in lists.items() if not isinstance(answer, Failure)}),
     ]
 
 
-def _diagnose_mtu(subject: Subject, peers: Sequence[Member], packet_format: PacketFormat) -> Finding:
+def _diagnose_way_back(
+    subject: Subject,
+    peers: Sequence[Member],
+    pings: Mapping[str, Reply],
+    packet_format: PacketFormat,
+    round_trip: float,
+) -> list[Finding]:
+    """Check whether the peers' pings reach the agent. Add a finding if peers are too far away for the probes."""
+    own = subject.own
+    replies = gossip.ping_through(peers, own, packet_format, round_trip)
+    distant = distance.find_distant(peers, pings, replies, subject.settings, packet_format)
+    untested = {name for name, peer in distant.items() if peer.gives_up}
+    tried = f"asked {{}} to ping this agent at {join_host_port(own.address, own.port)}"
+    if untested and len(untested) == len(peers):
+        way_back = Finding("udp back", tried.format(_name_peers(peers)), Status.SKIPPED, "the round trip is too long")
+    else:
+        tested = [peer for peer in peers if peer.name not in untested]
+        errors = {peer.name: replies[peer.name].error for peer in tested}
+        advice = "allow UDP from these hosts to this agent's gossip port, and check that they can reach its address"
+        way_back = _diagnose_peers("udp back", tested, errors, tried, advice)
+    return [way_back, distance.diagnose_round_trips(distant, subject.settings)] if distant else [way_back]
+
+
+def _diagnose_mtu(subject: Subject, peers: Sequence[Member], packet_format: PacketFormat, round_trip: float) -> Finding:
     """Check whether the agent's largest packets reach the peers, and if not, which size does."""
     size = (subject.settings or {}).get("packet_size") or FULL_PACKET
-    errors = gossip.ping(peers, packet_format, size=size)
+    errors = _errors(gossip.ping(peers, packet_format, size=size, round_trip=round_trip))
     advice = "increase the MTU of the tunnel or overlay network in between, or allow ICMP 'fragmentation needed'"
     narrow = [peer for peer in peers if errors[peer.name]]
     # Agents of Serf and of earlier releases have no such setting.
     if narrow and "packet_size" in (subject.settings or {}):
-        fitting = gossip.find_packet_size(narrow, packet_format, below=size)
+        fitting = gossip.find_packet_size(narrow, packet_format, size, round_trip)
         if fitting is not None:
             advice = f"set packet_size to {fitting} on all agents; alternatively, {advice}"
     tried = f"pinged {{}} with unfragmented UDP packets of {size} bytes"
@@ -158,8 +182,8 @@ def _diagnose_own_ports(own: Member, packet_format: PacketFormat) -> Finding:
     """Check whether the agent answers at its advertised address."""
     address = join_host_port(own.address, own.port)
     found = partial(Finding, "own ports", f"pinged this agent at its advertised address {address} by UDP and TCP")
-    udp_error = gossip.ping([own], packet_format)[own.name]
-    tcp_answer = gossip.read_member_lists([own], packet_format)[own.name]
+    udp_error = gossip.ping([own], packet_format)[own.name].error
+    tcp_answer = gossip.read_member_lists([own], packet_format)[own.name].answer
     errors = [f"UDP: {udp_error}"] if udp_error else []
     errors += [f"TCP: {tcp_answer}"] if isinstance(tcp_answer, Failure) else []
     if not errors:
@@ -171,28 +195,44 @@ def _diagnose_own_ports(own: Member, packet_format: PacketFormat) -> Finding:
     return found(Status.ERROR, "; ".join(errors), advice)
 
 
-def _diagnose_failed_members(failed: Sequence[Member], limit: int, packet_format: PacketFormat) -> Finding:
+def _diagnose_failed_members(
+    subject: Subject, failed: Sequence[Member], limit: int, packet_format: PacketFormat
+) -> Finding:
     """Check whether members that the agent considers failed answer the doctor's own pings."""
     if not failed:
         return Finding("failed members", "searched for failed members", Status.OK, "there are none")
-    errors = gossip.ping(failed[:limit], packet_format)
+    pings = gossip.ping(failed[:limit], packet_format)
+    errors = _errors(pings)
     tried = f"pinged {len(errors)} of {counted(len(failed), 'failed member')} by UDP"
     found = partial(Finding, "failed members", tried)
-    answering = {name: "answers" for name, error in errors.items() if not error}
+    answering = [member for member in failed[:limit] if not errors[member.name]]
     if answering:
+        distant = distance.find_distant(answering, pings, {}, subject.settings, packet_format)
+        if len(distant) == len(answering):
+            far = distance.diagnose_round_trips(distant, subject.settings)
+            return found(Status.ERROR, far.seen, far.advice)
+        near = {member.name: "answers" for member in answering if member.name not in distant}
         advice = (
             "doctor can reach members that the agent cannot: compare per-user firewall rules, and the agent's -bind; "
             f"{suggest('why', 'NODE')} shows why the agent considers a member failed"
         )
-        return found(Status.ERROR, list_some(answering), advice)
+        return found(Status.ERROR, list_some(near), advice)
     remove = suggest("force-leave", "NODE")
     advice = f"start them, or check the network; to remove members that will not return: {remove}"
     return found(Status.WARNING, list_some(errors), advice)
 
 
+def _errors(replies: Mapping[str, Reply]) -> dict[str, str]:
+    return {name: reply.error for name, reply in replies.items()}
+
+
+def _name_peers(peers: Sequence[Member]) -> str:
+    return f"{len(peers)} members" if len(peers) != 1 else peers[0].name
+
+
 def _diagnose_peers(check: str, peers: Sequence[Member], errors: Mapping[str, str], tried: str, advice: str) -> Finding:
     """Return the finding for a test of peers. `errors` maps each peer to its error, or to "" if it answered."""
-    found = partial(Finding, check, tried.format(f"{len(peers)} members" if len(peers) != 1 else peers[0].name))
+    found = partial(Finding, check, tried.format(_name_peers(peers)))
     if not peers:
         return found(Status.SKIPPED, "no members are reachable")
     wrong = {name: error for name, error in errors.items() if error}

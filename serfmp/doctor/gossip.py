@@ -6,6 +6,8 @@ The cluster is unaffected, because the doctor announces no members. Targets are 
 
 from __future__ import annotations
 
+import itertools
+import math
 import secrets
 import select
 import socket
@@ -15,7 +17,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from enum import Enum, auto
-from itertools import compress
 from typing import Final, NamedTuple
 
 from serfmp.client import Member
@@ -29,7 +30,7 @@ from serfmp.wire.push_pull import PushPullReader, encode_push_pull
 from serfmp.wire.stream import StreamReader, decode_stream_message, seal_stream
 
 PING_S: Final = 1.5
-"""Seconds to wait for the answers to pings."""
+"""Seconds to wait for the answers to pings, in addition to the round trip if that is known."""
 
 PING_ATTEMPTS: Final = 6
 
@@ -91,28 +92,50 @@ class Failure:
         return self.text
 
 
-def ping(targets: Sequence[Target], packet_format: PacketFormat, *, size: int = 0) -> dict[str, str]:
-    """Ping the targets by UDP, with packets of at least `size` bytes.
+class Reply(NamedTuple):
+    """The result of pinging one target."""
 
-    Return an error for each name; empty if the target answered.
+    error: str
+    """Empty if the target sent an ack."""
+    seconds: float = math.inf
+    """Time from a request until its ack or, without an ack, until its nack. Infinite if neither arrived."""
+
+
+class Listing(NamedTuple):
+    """The result of requesting one target's member list."""
+
+    answer: MemberList | Failure
+    round_trip: float = 0.0
+    """Seconds that connecting took; 0 if the request failed."""
+
+
+def ping(
+    targets: Sequence[Target], packet_format: PacketFormat, *, size: int = 0, round_trip: float = 0.0
+) -> dict[str, Reply]:
+    """Ping the targets by UDP, with packets of at least `size` bytes. Return the replies by name.
+
+    `round_trip` is the longest expected round trip in seconds. It extends the timeout.
     """
 
     def message(target: Target, number: int) -> bytes:
         return _encode_ping(target.name, number, size, packet_format)
 
-    return _exchange(targets, packet_format, message, fragment=not size)
+    return _exchange(targets, packet_format, message, round_trip, fragment=not size)
 
 
-def find_packet_size(targets: Sequence[Target], packet_format: PacketFormat, below: int) -> int | None:
+def find_packet_size(
+    targets: Sequence[Target], packet_format: PacketFormat, below: int, round_trip: float
+) -> int | None:
     """Return the largest tested packet size under `below` bytes that reaches all targets, or None."""
     sizes = [size for size in SMALLER_PACKETS if size < below]
 
     def passes(size: int) -> bool:
-        return not any(ping(targets, packet_format, size=size).values())
+        replies = ping(targets, packet_format, size=size, round_trip=round_trip)
+        return not any(reply.error for reply in replies.values())
 
     # Try all sizes concurrently, because each size that is too large takes `PING_S`.
     with ThreadPoolExecutor(len(SMALLER_PACKETS)) as pool:
-        return max(compress(sizes, pool.map(passes, sizes)), default=None)
+        return max(itertools.compress(sizes, pool.map(passes, sizes)), default=None)
 
 
 def _encode_ping(node: str, number: int, size: int, packet_format: PacketFormat) -> bytes:
@@ -127,55 +150,87 @@ def _encode_ping(node: str, number: int, size: int, packet_format: PacketFormat)
     return encode_with(bisect_left(range(size), size, key=measure))
 
 
-def ping_through(targets: Sequence[Target], pinged: Member, packet_format: PacketFormat) -> dict[str, str]:
-    """Ask each target to ping `pinged` over UDP. Return {target name: error}, with "" for success."""
+def ping_through(
+    targets: Sequence[Target], pinged: Member, packet_format: PacketFormat, round_trip: float = 0.0
+) -> dict[str, Reply]:
+    """Ask each target to ping `pinged` over UDP. Return the replies by name. For `round_trip`, see `ping`."""
     address = from_text(pinged.address)
 
     def message(_target: Target, number: int) -> bytes:
         return encode(IndirectPing(number, address, pinged.port, pinged.name, True))
 
-    return _exchange(targets, packet_format, message)
+    # The target's own ping makes a second round trip.
+    return _exchange(targets, packet_format, message, 2 * round_trip)
 
 
 def _exchange(
     targets: Sequence[Target],
     packet_format: PacketFormat,
     message: Callable[[Target, int], bytes],
+    delay: float,
     *,
     fragment: bool = True,
-) -> dict[str, str]:
-    """Send each target a UDP message and wait for acks. Return {target name: error}, with "" for success."""
-    found: dict[str, str] = {}
+) -> dict[str, Reply]:
+    """Send each target a UDP message and wait for acks, for `delay` seconds longer than `PING_S`."""
+    requests = _Requests(targets)
     sockets = {family: socket.socket(family, socket.SOCK_DGRAM) for family in {_family(target) for target in targets}}
     try:
         if not fragment and socket.AF_INET in sockets:
             forbid_fragments(sockets[socket.AF_INET])
-        waiting = dict(enumerate(targets, start=secrets.randbelow(1 << 30)))
         began = time.monotonic()
         for attempt in range(1, PING_ATTEMPTS + 1):
-            for number, target in list(waiting.items()):
-                packet = seal_packet([message(target, number)], checksum=False, fmt=packet_format)[0]
+            for target in list(requests.waiting.values()):
+                packet = seal_packet([message(target, requests.add(target))], checksum=False, fmt=packet_format)[0]
                 try:
                     sockets[_family(target)].sendto(packet, (target.address, target.port))
                 except OSError as error:
-                    found[waiting.pop(number).name] = system_error_text(error)
-            until = began + PING_S * attempt / PING_ATTEMPTS
-            _receive_acks(list(sockets.values()), waiting, found, packet_format, until)
+                    requests.finish(target.name, Reply(system_error_text(error)))
+            _receive_acks(list(sockets.values()), requests, packet_format, began + PING_S * attempt / PING_ATTEMPTS)
+        _receive_acks(list(sockets.values()), requests, packet_format, began + PING_S + delay)
     finally:
         for sock in sockets.values():
             sock.close()
-    return {**{target.name: f"timed out after {PING_S:g} s" for target in waiting.values()}, **found}
+    return dict.fromkeys(requests.waiting, Reply(f"timed out after {round(PING_S + delay, 1):g} s")) | requests.replies
+
+
+class _Requests:
+    """Matches acks and nacks to requests. Each attempt has its own sequence number, so a lost one adds no time."""
+
+    def __init__(self, targets: Sequence[Target]) -> None:
+        self.waiting = {target.name: target for target in targets}
+        self.replies: dict[str, Reply] = {}
+        self._numbers = itertools.count(secrets.randbelow(1 << 30))
+        self._sent: dict[int, tuple[str, float]] = {}
+        """The target's name and the time of each attempt, by sequence number."""
+
+    def add(self, target: Target) -> int:
+        """Record an attempt that is about to be sent, and return its sequence number."""
+        number = next(self._numbers)
+        self._sent[number] = target.name, time.monotonic()
+        return number
+
+    def finish(self, name: str, reply: Reply) -> None:
+        """Stop waiting for a target."""
+        del self.waiting[name]
+        self.replies[name] = reply
+
+    def receive(self, answer: Ack | Nack) -> None:
+        """Record an answer. A nack does not end the attempts, because one packet may have been lost."""
+        name, sent_at = self._sent.get(answer.sequence, (None, 0.0))
+        if name is None or name not in self.waiting:
+            return
+        seconds = time.monotonic() - sent_at
+        if isinstance(answer, Ack):
+            self.finish(name, Reply("", seconds))
+        elif name not in self.replies or seconds < self.replies[name].seconds:
+            self.replies[name] = Reply("it got no response", seconds)
 
 
 def _receive_acks(
-    sockets: Sequence[socket.socket],
-    waiting: dict[int, Target],
-    found: dict[str, str],
-    packet_format: PacketFormat,
-    until: float,
+    sockets: Sequence[socket.socket], requests: _Requests, packet_format: PacketFormat, until: float
 ) -> None:
-    """Move targets that send an ack from `waiting` to `found`, until the monotonic deadline `until`."""
-    while waiting and (left := until - time.monotonic()) > 0:
+    """Pass acks and nacks to `requests` until all targets have sent an ack, or until the monotonic time `until`."""
+    while requests.waiting and (left := until - time.monotonic()) > 0:
         ready, _, _ = select.select(sockets, [], [], left)
         for sock in ready:
             try:
@@ -186,20 +241,18 @@ def _receive_acks(
             except (RemoteError, ConnectionResetError):  # Windows reports a closed port at the next read
                 continue
             for answer in answers:
-                if isinstance(answer, Ack) and answer.sequence in waiting:
-                    found[waiting.pop(answer.sequence).name] = ""
-                elif isinstance(answer, Nack) and answer.sequence in waiting:  # one packet may have been lost
-                    found[waiting[answer.sequence].name] = "it got no response"
+                if isinstance(answer, Ack | Nack):
+                    requests.receive(answer)
 
 
-def read_member_lists(targets: Sequence[Target], packet_format: PacketFormat) -> dict[str, MemberList | Failure]:
-    """Fetch each target's member list over TCP. Return the list or a `Failure`, by target name."""
+def read_member_lists(targets: Sequence[Target], packet_format: PacketFormat) -> dict[str, Listing]:
+    """Fetch each target's member list over TCP. Return the results by name."""
 
-    def read(target: Target) -> MemberList | Failure:
+    def read(target: Target) -> Listing:
         try:
             return _request_member_list((target.address, target.port), packet_format)
         except (RemoteError, OSError, EOFError) as error:
-            return _describe(error)
+            return Listing(_describe(error))
 
     with ThreadPoolExecutor(PARALLEL_STREAMS) as pool:
         return dict(zip((target.name for target in targets), pool.map(read, targets), strict=True))
@@ -213,7 +266,7 @@ def try_joins(
     def attempt(endpoint: tuple[str, int]) -> MemberList | Failure:
         try:
             if packet_format is not None:
-                return _request_member_list(endpoint, packet_format)
+                return _request_member_list(endpoint, packet_format).answer
             socket.create_connection(endpoint, STREAM_S).close()
         except (EOFError, ConnectionResetError):
             return Failure(
@@ -231,12 +284,14 @@ def try_joins(
         return dict(zip(endpoints, pool.map(attempt, endpoints), strict=True))
 
 
-def _request_member_list(endpoint: tuple[str, int], packet_format: PacketFormat) -> MemberList | Failure:
-    """Fetch a node's member list over TCP. Return a `Failure` if the node sends something else.
+def _request_member_list(endpoint: tuple[str, int], packet_format: PacketFormat) -> Listing:
+    """Fetch a node's member list over TCP. The answer is a `Failure` if the node sends something else.
 
     Raise `RemoteError` for a malformed reply, and `OSError` or `EOFError` if the connection fails.
     """
+    began = time.monotonic()
     with socket.create_connection(endpoint, STREAM_S) as connection:
+        round_trip = time.monotonic() - began
         connection.sendall(seal_stream(encode_push_pull(False, [], b""), packet_format, outbound=True))
         reader = StreamReader(packet_format, inbound=False)
         while reader.message is None:
@@ -248,10 +303,11 @@ def _request_member_list(endpoint: tuple[str, int], packet_format: PacketFormat)
                 pass
     answer = decode_stream_message(reader.message)
     if isinstance(answer, ErrorReply):
-        return Failure(FailureKind.REJECTED, f"it rejected the request: {answer.text}")
+        return Listing(Failure(FailureKind.REJECTED, f"it rejected the request: {answer.text}"))
     if not isinstance(answer, PushPullReader):
-        return Failure(FailureKind.OTHER, "its response is not a member list")
-    return {row.alive.node: (to_text(row.alive.address), row.alive.port) for row in answer.take(answer.count)}
+        return Listing(Failure(FailureKind.OTHER, "its response is not a member list"))
+    members = {row.alive.node: (to_text(row.alive.address), row.alive.port) for row in answer.take(answer.count)}
+    return Listing(members, round_trip)
 
 
 def _describe(error: RemoteError | OSError | EOFError) -> Failure:
