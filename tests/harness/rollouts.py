@@ -114,16 +114,16 @@ class Fleet:
         streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **streams}
         return subprocess.Popen([*SERFMP, "rollout", *words], cwd=ROOT, env=environment, text=True, **streams)
 
-    def run(self, via: str, *words: str) -> "subprocess.CompletedProcess[str]":
+    def run(self, via: str, *words: str, limit_s: float = LIMIT_S) -> "subprocess.CompletedProcess[str]":
         """Run `serfmp rollout` against the agent of a node."""
-        return finish(self.spawn(via, *words))
+        return finish(self.spawn(via, *words), limit_s)
 
 
-def finish(command: "subprocess.Popen[str]") -> "subprocess.CompletedProcess[str]":
+def finish(command: "subprocess.Popen[str]", limit_s: float = LIMIT_S) -> "subprocess.CompletedProcess[str]":
     """Wait for a command, and kill it if it takes too long."""
     with command:
         try:
-            output, errors = command.communicate(timeout=LIMIT_S)
+            output, errors = command.communicate(timeout=limit_s)
         finally:
             command.kill()
     return subprocess.CompletedProcess(command.args, command.returncode, output, errors)
