@@ -149,6 +149,19 @@ def format_tables(simulated: Mapping[int, Figures], calculated: Mapping[str, flo
     return table.to_markdown()
 
 
+def describe_samples(figures: Figures, runs: int) -> str:
+    """Return how many samples each run contributes to the rows. `figures` has those of all runs of one size.
+
+    >>> describe_samples({name: [1.0] * (6 if name == "query" else 3) for name in TIMES}, runs=3)
+    'query 2, other rows 1'
+    >>> describe_samples({name: [1.0] for name in TIMES}, runs=1)
+    '1'
+    """
+    counts = {label.partition(",")[0]: len(figures[name]) // runs for name, label in TIMES.items()}
+    repeated = [f"{label} {count}" for label, count in counts.items() if count > 1]
+    return f"{', '.join(repeated)}, other rows 1" if repeated else "1"
+
+
 def _round(value: float) -> float:
     """Return a value with two significant digits; further ones differ between seeds."""
     return float(f"{value:.2g}")
@@ -212,8 +225,10 @@ def main() -> int:
         name: sum(sum(figures[name]) for figures in simulated.values())
         for name in ("events", "missed events", "false failures")
     }
+    largest = max(seeds)
     note = (
-        f"Runs: {', '.join(f'{count} with {size:,} members' for size, count in seeds.items())}. Under load, "
+        f"Runs: {', '.join(f'{count} with {size:,} members' for size, count in seeds.items())}. "
+        f"Samples per run: {describe_samples(simulated[largest], seeds[largest])}. Under load, "
         f"gossip missed a member with {sums['missed events']} of {sums['events']:,} events. Running members that were "
         f"shown as failed: {sums['false failures']}."
     )
