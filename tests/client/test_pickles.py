@@ -10,10 +10,12 @@ from serfmp import __version__
 from tests.client.pickled_results import field_names, make_samples
 
 PICKLES = Path(__file__).parents[1] / "data" / "pickles"
-VERSIONS = re.findall(r"(?m)^## (\d+\.\d+\.\d+)", (Path(__file__).parents[2] / "CHANGELOG.md").read_text())
+BEFORE_THE_CHANGELOG = [f"0.{minor}.0" for minor in range(11, 0, -1)]
+CHANGELOG = (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
+VERSIONS = [*re.findall(r"(?m)^## (\d+\.\d+\.\d+)", CHANGELOG), *BEFORE_THE_CHANGELOG]
 
 
-def test_the_changelog_begins_with_this_version_and_has_each_pickled_release():
+def test_the_changelog_begins_with_this_version_and_each_pickle_is_from_a_release():
     assert VERSIONS[0] == __version__
     assert {path.stem for path in PICKLES.iterdir()} <= set(VERSIONS)
 
