@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 import click
+from click.core import ParameterSource
 
 from serfmp.cli import Plain
 from serfmp.cli.command import Command
@@ -32,7 +33,7 @@ from serfmp.cli.flags import (
     split_flag,
     switch,
 )
-from serfmp.cli.mistakes import parse_tag_filters, report_no_match
+from serfmp.cli.mistakes import parse_tag_filters, report_no_match, warn
 from serfmp.cli.names import member_names
 from serfmp.cli.output import complain, say, show, try_flush, with_text
 from serfmp.client import ClientError, calls
@@ -89,10 +90,7 @@ class _QueryCommand(Command):
                 f"'-{name}' is not read as a flag, because it follows '{words[0]}'. To send it as the payload, put -- "
                 "before it"
             )
-        values = self._read_flags(args)
-        if values.get("expect") == "" and not boolean(values.get("summary", "false")):
-            yield "-expect is empty, so the command succeeds even if no node responds"
-        yield from super().find_mistakes(args)
+        return super().find_mistakes(args)
 
 
 @click.command(
@@ -172,8 +170,7 @@ def run(
     name, payload = name_and_payload(words, "A query name must be specified.", payload_file)
     if not 0 <= relay_factor <= RELAY_FACTOR_MAX:
         raise UsageError(f"Relay factor must be between 0 and {RELAY_FACTOR_MAX}")
-    if expect not in {"", "all"} and not expect.isdecimal():
-        raise UsageError(f"Invalid -expect: '{expect}' must be a number or 'all'")
+    _check_expectation(expect, summary=summary)
     tags = parse_tag_filters(tag)
     if summary:
         from serfmp.cli.commands.query.summary import summarize
@@ -278,6 +275,15 @@ def _print(answer: QueryAnswer, form: str) -> None:
             text = visible_lines(text)
         say(f"{answer.kind.capitalize()} from '{visible(answer.node)}': {text}")
     try_flush()  # the exit code depends on all answers
+
+
+def _check_expectation(expect: str, *, summary: bool) -> None:
+    """Reject an invalid `-expect`. Warn of an empty one, which usually comes from an unset variable."""
+    if expect not in {"", "all"} and not expect.isdecimal():
+        raise UsageError(f"Invalid -expect: '{expect}' must be a number or 'all'")
+    is_given = click.get_current_context().get_parameter_source("expect") is ParameterSource.COMMANDLINE
+    if is_given and not expect and not summary:
+        warn("-expect is empty, so the command succeeds even if no node responds")
 
 
 def _is_expected(expect: str, targets: Targets, responded: Collection[str], failed: Collection[str]) -> bool:

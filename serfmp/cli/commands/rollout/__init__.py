@@ -36,7 +36,7 @@ from serfmp.cli.commands.rollout.view import (
 from serfmp.cli.connection import RpcOptions, connect, connected, explained, rpc_options
 from serfmp.cli.flags import OptionalValue, UsageError, duration, format_flag, parse_tags, switch
 from serfmp.cli.hints import OTHER_WORDS
-from serfmp.cli.mistakes import confirm
+from serfmp.cli.mistakes import confirm, warn
 from serfmp.cli.names import member_names, service_names
 from serfmp.cli.new_agent import await_cluster
 from serfmp.cli.output import OutputError, complain, flush, try_flush
@@ -362,7 +362,7 @@ def _read_options(tags: tuple[str, ...], **others: Any) -> RolloutOptions:
             "-tag was given twice with the same key. To match any of several values, use -tag 'role=web|db'."
         )
     if _given(["service"]) and not others["service"]:
-        confirm("-service is empty, so the rollout is not limited to the nodes of one service")
+        warn("-service is empty, so the rollout is not limited to the nodes of one service")
     return RolloutOptions(tags=by_key, **others)
 
 
