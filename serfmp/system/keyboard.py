@@ -61,7 +61,10 @@ else:
             termios.tcsetattr(sys.stdin, termios.TCSADRAIN, self._before)
 
         def _take_terminal(self) -> None:
-            tty.setcbreak(sys.stdin)  # in a background job, the kernel stops the process here until `fg`
+            # In a background job, the kernel stops the process here until `fg`. `setcbreak` must come afterwards, or it
+            # would start from the modes of the shell's line editor, in which zsh has disabled Ctrl-Z.
+            termios.tcsetattr(sys.stdin, termios.TCSADRAIN, self._before)
+            tty.setcbreak(sys.stdin)
             for number, handler in self._handlers.items():
                 if handler is not signal.SIG_IGN:
                     signal.signal(number, self._on_signal)
