@@ -34,6 +34,8 @@ class Finding(Struct, frozen=True):
     status: Status
     seen: str
     advice: str = ""
+    risk: str = ""
+    """For a warning that may be an error: what the verdict says instead of "no errors"."""
 
     @property
     def title(self) -> str:
@@ -63,4 +65,6 @@ def verdict(findings: Sequence[Finding]) -> str:
         text += f"; {counted(len(skipped), 'check was', 'checks were')} skipped"
     if errors:
         return f"{text}. Start with {errors[0].title}{f': {errors[0].advice}' if errors[0].advice else ''}"
+    if risks := [finding.risk for finding in warnings if finding.risk]:
+        return f"{text}. {risks[0]}"
     return f"no errors, {text}" if warnings else text
