@@ -18,8 +18,6 @@ from tests.manual.pages import ROOT
 def copy_checkout(tmp_path_factory: pytest.TempPathFactory) -> Callable[[], Path]:
     """Provide a function that returns a new copy of the sources."""
     require("micromamba", "rpmbuild", "objdump", "dpkg-deb")
-    if platform.machine() != "x86_64":
-        pytest.skip("needs Linux on x86-64")
     left_out = shutil.ignore_patterns(".*", "build", "dist", "tests", "__pycache__")
     return lambda: shutil.copytree(ROOT, tmp_path_factory.mktemp("bundle") / "checkout", ignore=left_out)
 
@@ -30,7 +28,7 @@ def build(checkout: Path, version: str) -> dict[str, Path]:
     source.write_text(source.read_text().replace(f'"{__version__}"', f'"{version}"'))
     done = subprocess.run([checkout / "scripts/build-bundle"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    return {line.rpartition("-linux-x86_64.")[2]: Path(line) for line in done.stdout.splitlines()}
+    return {line.rpartition(f"-linux-{platform.machine()}.")[2]: Path(line) for line in done.stdout.splitlines()}
 
 
 @pytest.fixture(scope="session")

@@ -1,6 +1,7 @@
-"""The files that scripts/build-bundle writes, and its errors."""
+"""The files that scripts/build-bundle and scripts/lock-bundle write, and the errors of the build."""
 
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -10,7 +11,7 @@ import pytest
 
 from tests.manual.pages import ROOT
 
-LOCK = "packaging/bundle/x86_64.lock"
+LOCK = f"packaging/bundle/{platform.machine()}.lock"
 
 pytestmark = [pytest.mark.bundle, pytest.mark.release, pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -79,3 +80,15 @@ def test_a_wrong_hash_stops_the_build(copy_checkout, lock: str, pattern: str, re
     checkout = copy_checkout()
     (checkout / lock).write_text(re.sub(pattern, replacement, (ROOT / lock).read_text()))
     assert error in failure_of_build(checkout)
+
+
+def test_lock_bundle_writes_a_lock_without_icu_for_each_architecture(copy_checkout) -> None:
+    checkout = copy_checkout()
+    locks = [checkout / f"packaging/bundle/{machine}.lock" for machine in ("x86_64", "aarch64")]
+    for lock in locks:
+        lock.unlink()
+    subprocess.run([checkout / "scripts/lock-bundle"], check=True)
+    x86, arm = (dict(re.findall(r"^([\w-]+)==.*sha256=(\w+)", lock.read_text(), re.MULTILINE)) for lock in locks)
+    assert x86.keys() == arm.keys()
+    assert "icu" not in arm
+    assert x86["python"] != arm["python"]
