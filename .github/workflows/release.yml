@@ -10,8 +10,12 @@ permissions:
   contents: read
 
 jobs:
-  files:
-    runs-on: ubuntu-24.04
+  # The bundle is built natively for each architecture.
+  build:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     container:
       image: debian:12
@@ -27,10 +31,28 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      - run: |
-          scripts/build-bundle --output dist
-          python3 -m pip wheel --no-deps --wheel-dir dist .
-          cd dist && sha256sum serfmp-* >SHA256SUMS
+      - run: scripts/build-bundle --output dist
+      - name: Build the wheel, which is the same for all architectures
+        if: runner.arch == 'X64'
+        run: python3 -m pip wheel --no-deps --wheel-dir dist .
+      - uses: actions/upload-artifact@v7
+        with:
+          name: part-${{ runner.arch }}
+          path: dist
+          if-no-files-found: error
+          retention-days: 1
+
+  files:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/download-artifact@v8
+        with:
+          pattern: part-*
+          merge-multiple: true
+          path: dist
+      - run: cd dist && sha256sum serfmp-* >SHA256SUMS
       - uses: actions/upload-artifact@v7
         with:
           name: serfmp
