@@ -1,13 +1,10 @@
 """The bundle on hosts with systemd and without a route out, with the commands of the install page."""
 
-import http.server
 import json
 import re
-import ssl
 import subprocess
-import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,6 +14,7 @@ from tests.harness import eventually
 from tests.harness.certificates import Authority
 from tests.harness.debian import debian_package
 from tests.harness.hosts import GATEWAY, Host, hosts
+from tests.harness.https import https_server
 from tests.manual.pages import ROOT
 
 DEADLINE_S = 60.0
@@ -78,31 +76,13 @@ pytestmark = [
 ]
 
 
-class NoContent(http.server.BaseHTTPRequestHandler):
-    def do_GET(self) -> None:
-        self.send_response(204)
-        self.end_headers()
-
-    def log_message(self, *_arguments: object) -> None:
-        pass
-
-
 @contextmanager
-def https_server(host: Host, port: int, authority: Authority) -> Iterator[None]:
+def https_on_bridge(host: Host, port: int, authority: Authority) -> Iterator[None]:
     """Serve HTTPS on the bridge of a host, with a certificate from this authority."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(*authority.issue("server", GATEWAY))
-    with host.switch.entered():
-        server = http.server.ThreadingHTTPServer((GATEWAY, port), NoContent, bind_and_activate=False)
-    with server:
-        server.socket.bind((GATEWAY, port))  # `server_bind` would look up the address's name
-        server.socket = context.wrap_socket(server.socket, server_side=True)
-        server.server_activate()
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            yield
-        finally:
-            server.shutdown()
+    with ExitStack() as stack:
+        with host.switch.entered():
+            stack.enter_context(https_server((GATEWAY, port), authority))
+        yield
 
 
 def imitate_rhel(host: Host, directory: Path) -> None:
@@ -155,8 +135,8 @@ def test_the_life_of_a_cluster_from_installation_to_removal(bundle, next_bundle,
     trusted, untrusted = Authority(tmp_path / "trusted"), Authority(tmp_path / "untrusted", "other")
     with (
         hosts(*RELEASES, releases=RELEASES) as cluster,
-        https_server(cluster[0], 8443, trusted),
-        https_server(cluster[0], 9443, untrusted),
+        https_on_bridge(cluster[0], 8443, trusted),
+        https_on_bridge(cluster[0], 9443, untrusted),
     ):
         first, _, dnf = cluster
         assert first.run("find /usr/bin /usr/local -name 'python*'") == ""

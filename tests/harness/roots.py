@@ -1,9 +1,10 @@
-"""Root file systems of other Debian releases, for `hosts`. Needs root, `mmdebstrap` and a Debian mirror."""
+"""Root file systems of other Debian releases and architectures. Needs root, `mmdebstrap` and a Debian mirror."""
 
 import fcntl
 import hashlib
 import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 from tests.harness.agents import ROOT
@@ -22,17 +23,21 @@ RELEASES = {
 
 def find_root(release: str) -> Path:
     """Return the root directory of one of `RELEASES`. Build it, unless an earlier run has."""
-    suite, packages = RELEASES[release]
-    root = ROOTS / f"{release}-{hashlib.sha256(packages.encode()).hexdigest()[:8]}"
+    # In a namespace, so that no mount stays behind if it is killed.
+    return bootstrap(release, *RELEASES[release], mmdebstrap=["unshare", "--mount", "mmdebstrap"])
+
+
+def bootstrap(name: str, suite: str, packages: str, *, mmdebstrap: Sequence[str]) -> Path:
+    """Return a root directory with apt and these packages. Build it with this command, unless an earlier run has."""
+    root = ROOTS / f"{name}-{hashlib.sha256(packages.encode()).hexdigest()[:8]}"
     ROOTS.mkdir(parents=True, exist_ok=True)
-    with (ROOTS / f"{release}.lock").open("w") as lock:
+    with (ROOTS / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not root.exists():
             require("mmdebstrap")
-            unfinished = ROOTS / f"{release}-unfinished"
+            unfinished = ROOTS / f"{name}-unfinished"
             shutil.rmtree(unfinished, ignore_errors=True)
-            # In a namespace, so that no mount stays behind if it is killed.
-            command = ["unshare", "--mount", "mmdebstrap", "--variant=apt", f"--include={packages}", suite, unfinished]
+            command = [*mmdebstrap, "--variant=apt", f"--include={packages}", suite, unfinished]
             done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
             assert done.returncode == 0, done.stdout + done.stderr
             unfinished.rename(root)
