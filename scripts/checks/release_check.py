@@ -33,6 +33,7 @@ RELEASES: Final = {
     "0.9.0": "5e1f1620",
     "0.10.0": "9c31697a",
     "0.11.0": "09e7ed9d",
+    "1.0.0": "01c18d34",
 }
 """The commit of each release, oldest first."""
 

@@ -17,6 +17,7 @@ from collections.abc import Mapping
 import msgspec
 
 import serfmp.client
+from serfmp.rollout.kept import KeptReport
 
 
 def field_names(kind):
@@ -56,6 +57,7 @@ def make_samples():
     for name in serfmp.client.__all__:
         if name != "Tls" and field_names(exported := getattr(serfmp.client, name)):  # `Tls` is no result
             make(exported)
+    make(KeptReport)  # `Rollouts.kept` returns it, although the client does not export it
     return list(samples.values())
 
 

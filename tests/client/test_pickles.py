@@ -20,7 +20,7 @@ def test_the_changelog_begins_with_this_version_and_each_pickle_is_from_a_releas
     assert {path.stem for path in PICKLES.iterdir()} <= set(VERSIONS)
 
 
-@pytest.mark.parametrize("release", [version for version in VERSIONS if version != __version__])
+@pytest.mark.parametrize("release", sorted({*VERSIONS[1:], *(path.stem for path in PICKLES.iterdir())}))
 def test_the_results_that_a_release_pickled_load_with_defaults_for_newer_fields(release):
     """A class that moves needs an alias in its old module. A dataclass that grows needs `loads_older_pickles`."""
     classes = {type(result).__name__: type(result) for result, _ in make_samples()}
