@@ -106,7 +106,7 @@ def _diagnose_ports(subject: Subject, limit: int, packet_format: PacketFormat) -
     failed = [member for member in subject.members if member.status == "failed"]
     findings = [
         _diagnose_own_ports(own, packet_format),
-        _diagnose_failed_members(subject, failed, limit, packet_format),
+        _diagnose_failed_members(failed, limit, packet_format),
     ]
     peers = subject.choose_peers(limit)
     if not peers:
@@ -195,28 +195,20 @@ def _diagnose_own_ports(own: Member, packet_format: PacketFormat) -> Finding:
     return found(Status.ERROR, "; ".join(errors), advice)
 
 
-def _diagnose_failed_members(
-    subject: Subject, failed: Sequence[Member], limit: int, packet_format: PacketFormat
-) -> Finding:
+def _diagnose_failed_members(failed: Sequence[Member], limit: int, packet_format: PacketFormat) -> Finding:
     """Check whether members that the agent considers failed answer the doctor's own pings."""
     if not failed:
         return Finding("failed members", "searched for failed members", Status.OK, "there are none")
-    pings = gossip.ping(failed[:limit], packet_format)
-    errors = _errors(pings)
+    errors = _errors(gossip.ping(failed[:limit], packet_format))
     tried = f"pinged {len(errors)} of {counted(len(failed), 'failed member')} by UDP"
     found = partial(Finding, "failed members", tried)
-    answering = [member for member in failed[:limit] if not errors[member.name]]
+    answering = {name: "answers" for name, error in errors.items() if not error}
     if answering:
-        distant = distance.find_distant(answering, pings, {}, subject.settings, packet_format)
-        if len(distant) == len(answering):
-            far = distance.diagnose_round_trips(distant, subject.settings)
-            return found(Status.ERROR, far.seen, far.advice)
-        near = {member.name: "answers" for member in answering if member.name not in distant}
         advice = (
             "doctor can reach members that the agent cannot: compare per-user firewall rules, and the agent's -bind; "
             f"{suggest('why', 'NODE')} shows why the agent considers a member failed"
         )
-        return found(Status.ERROR, list_some(near), advice)
+        return found(Status.ERROR, list_some(answering), advice)
     remove = suggest("force-leave", "NODE")
     advice = f"start them, or check the network; to remove members that will not return: {remove}"
     return found(Status.WARNING, list_some(errors), advice)

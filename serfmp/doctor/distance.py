@@ -65,7 +65,7 @@ def find_distant(
 ) -> dict[str, Distant]:
     """Return the peers that are too far away, by name. Only those that seem so are pinged again.
 
-    `pings` has an ack of each peer. `pings_back` has the replies of the peers that were asked to ping the agent.
+    `pings` has each peer's ack, and `pings_back` its reply to the request to ping the agent.
     """
     own_timeout = math.inf if settings is None else _read_probes(settings).timeout
     round_trips = {peer.name: pings[peer.name].seconds for peer in peers}
