@@ -13,6 +13,7 @@ jobs:
   # The bundle is built natively for each architecture.
   build:
     strategy:
+      fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
