@@ -104,6 +104,25 @@ def test_a_new_host_downloads_the_store_about_once(sites, tmp_path, count, link,
     assert sites.hosts[-1].traffic().received < 2 * 62_500 * count
 
 
+def test_a_new_host_does_not_wait_for_a_distant_source_if_a_neighbor_has_the_store(sites, tmp_path):
+    def start(site, **options):
+        return sites.start(site, orchestration=True, state_dir=str(tmp_path / f"state{len(sites.agents)}"), **options)
+
+    seed, neighbor, new = start("near"), start("far"), start("far", joins=False)
+    wait_alive([seed, neighbor])
+    with Client(str(seed.options.rpc)) as client:
+        for number in range(8):
+            client.set_value(f"k{number}", os.urandom(62_500), wait_s=DEADLINE_S)
+    sites.set_link(Link(round_trip_ms=600, kbit_per_s=64))  # the store needs a minute
+    sites.hosts[2].filter(f"-s {sites.hosts[1].address} -p udp -j DROP")  # so that the seed becomes the source
+    new.join(seed)
+    eventually(lambda: sites.hosts[2].traffic().received > 30_000, DEADLINE_S, "the download has begun")
+    sites.hosts[2].filter()
+    with Client(str(new.options.rpc)) as client:
+        eventually(lambda: len(client.list_values()) == 8, 150, "the new host has the store", ignoring=(UnsureError,))
+    assert sites.hosts[0].traffic().sent < 1.8 * 8 * 62_500, "it has sent the store once, to the neighbor"
+
+
 def test_the_idle_traffic_after_events_is_what_doctor_estimates(sites):
     near, far = (sites.start(site, push_pull_interval="1s") for site in ("near", "far"))
     stream = far.stream("user")

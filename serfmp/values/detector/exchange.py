@@ -9,9 +9,8 @@ over TCP. The peer replies with the entries missing from that list. If the peer 
 hash list.
 
 A node sends at most one hash list per `HAVE_INTERVAL`, so that a new member downloads the store only once. Other peers
-with different checksums wait in a queue, and are skipped if the checksums match by their turn. On a slow link the
-download takes longer than that interval, so a new member keeps asking the same peer, its *source*. A peer ignores
-requests for entries that it is still sending, whereas each further peer would send all of them again.
+with different checksums wait in a queue, and are skipped if the checksums match by their turn. On a slow link, a new
+member also keeps asking the same peer (`serfmp.values.detector.source`).
 """
 
 from __future__ import annotations
@@ -27,6 +26,7 @@ from serfmp.detector.swim.context import Context, Ticker
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.values.detector.peers import ValuePeers
+from serfmp.values.detector.source import Source
 from serfmp.values.messages import SyncState, ValuesDigest, ValuesEntries, ValuesHave, Write, encode_values
 from serfmp.values.value_map import ValueMap, as_write, in_parts, sum_hashes
 from serfmp.wire.messages import User, encode
@@ -43,16 +43,6 @@ PROMPT_INTERVAL: Final = 0.1
 
 HAVE_INTERVAL: Final = 1.0
 """Minimum seconds between the full syncs that a node starts when a peer's key-value checksum differs from its own."""
-
-SOURCE_ROUND_TRIPS: Final = 100
-"""Round trips for which a node keeps asking the same peer during its first sync.
-
-The detector cannot see a transfer's progress, so it cannot tell a slow source from one that a firewall blocks. On a
-LAN, this time is shorter than `HAVE_INTERVAL`, so such a source causes no delay.
-"""
-
-SOURCE_TIMEOUTS: Final = 6
-"""Maximum time for which a node keeps asking the same peer, in stream timeouts, which are longer on slow links."""
 
 DIFFERENCES_LIMIT: Final[Annotated[int, Bound("the oldest waits for a later digest")]] = 4
 """Maximum number of peers queued for a key-value sync because their maps differ."""
@@ -98,9 +88,7 @@ class ValueExchange:
         self._next_prompt = self._next_have = -math.inf
         self._differences: dict[int, _Difference] = {}
         """The peers to sync with, keyed by the checksum of their store, oldest first."""
-        self._source = ""
-        """The peer that was last chosen to send the missing entries."""
-        self._source_since = self._source_until = -math.inf
+        self._source = Source(context, peers)
         self._transfers: set[str] = set()
         """The peers to which entries are being sent."""
         self.sync_state = SyncState.SURE
@@ -182,41 +170,37 @@ class ValueExchange:
             return
         # The newest, because the older sums may be earlier states of the same map.
         _, difference = self._differences.popitem()
-        if not self._has_source():
+        if not self._is_downloading():
             # A peer that is still downloading the store itself has only a part of it.
-            self._source = "" if difference.sync_state is SyncState.PARTIAL else difference.peer
-            self._source_since, self._source_until = self._context.now, -math.inf
+            name = "" if difference.sync_state is SyncState.PARTIAL else difference.peer
+            self._source = Source(self._context, self._peers, name)
         self._next_have = self._context.now + HAVE_INTERVAL
         self._have_timer = self._context.timers.at(self._next_have, self._send_have)
         self.send_have(difference.peer, is_reply=difference.is_reply)
 
-    def _has_source(self) -> bool:
-        """Return whether the entries of the first sync may still be on their way."""
-        is_waiting = self.sync_state is not SyncState.SURE and self._context.now < self._source_until
-        return is_waiting and self._peers.endpoint(self._source) is not None
+    def _is_downloading(self) -> bool:
+        return self.sync_state is not SyncState.SURE and self._source.may_be_sending
 
     def send_have(self, peer: str, *, is_reply: bool = False, extra: bytes = b"") -> None:
         """Send a peer the hashes of all local entries, to request any missing entries.
 
         Pass a fake hash as `extra` to make the peer send its hashes too. While entries may be on their way, their
-        source is asked instead of `peer`.
+        source is asked instead, and `peer` only if it is nearby.
         """
-        context, began = self._context, self._context.now
-        if self._has_source():
-            peer = self._source
+        if self._is_downloading():
+            self._source.call_if_nearby(peer, lambda: self._send_hashes(peer, is_reply, extra))
+            self._send_hashes(self._source.name, is_reply, extra)
+        else:
+            self._send_hashes(peer, is_reply, extra)
+
+    def _send_hashes(self, peer: str, is_reply: bool, extra: bytes) -> None:
+        began = self._context.now
 
         def on_sent(is_written: bool) -> None:
-            if peer != self._source:
-                return
-            if is_written:
-                # Connecting takes a round trip, which grows when the entries fill the link.
-                round_trip = context.now - began
-                seconds = min(SOURCE_ROUND_TRIPS * round_trip, SOURCE_TIMEOUTS * context.profile.stream_timeout)
-                self._source_until = max(self._source_until, self._source_since + seconds)
-            else:
-                self._source_until = -math.inf
+            if peer == self._source.name:
+                self._source.note_request(self._context.now - began, is_written)
 
-        context.count("serfmp.values.comparisons")
+        self._context.count("serfmp.values.comparisons")
         hashes = b"".join(entry.digest for entry in self._values.entries.values())
         self._peers.send_stream(peer, ValuesHave(self._own, hashes + extra, is_reply, self.sync_state), on_sent)
 
