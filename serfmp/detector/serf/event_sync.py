@@ -56,7 +56,8 @@ class EventSync:
                 return (), KnownEvents(self._events.ring.minimum, self._first_offered, tuple(map(_hash, recent)))
         elif not content.has_events:
             return (), None
-        return tuple(slot for slot in self._events.slots() if slot.ltime >= self._first_offered), None
+        slots = self._events.slots(content.first_event)
+        return tuple(slot for slot in slots if slot.ltime >= self._first_offered), None
 
     def plan_answer(self, request: PushPullState) -> EventContent:
         """Return what the answer to a merged request must say about user events."""
@@ -67,11 +68,15 @@ class EventSync:
             return EventContent(has_events=request.lacks_events is not False)
         theirs = set(known.hashes)
         peer_lacks = any(_hash(event) not in theirs for event in self._find_offered(known.first_wanted))
+        return EventContent(has_events=peer_lacks, lacks_events=self.lacks_one_of(known))
+
+    def lacks_one_of(self, known: KnownEvents) -> bool:
+        """Return whether a peer offers an event that this node lacks, and would accept."""
         first = max(known.first_offered, self._events.ring.first_accepted)
-        wanted = {(ltime, checksum) for ltime, checksum in theirs if ltime >= first}
+        wanted = {(ltime, checksum) for ltime, checksum in known.hashes if ltime >= first}
         times = {ltime for ltime, _ in wanted}
         held = (_hash(event) for event in self._events.ring.messages() if event.ltime in times)
-        return EventContent(has_events=peer_lacks, lacks_events=bool(wanted.difference(held)))
+        return bool(wanted.difference(held))
 
     def find_gap(self, answer: PushPullState) -> float:
         """Return since when this node has had an event that the sender of an answer lacks, or infinity."""

@@ -105,9 +105,9 @@ class UserEvents:
         """The lowest Lamport time that a push/pull covers."""
         return self.clock.time - self._context.config.event_replay
 
-    def slots(self) -> tuple[EventSlot, ...]:
-        """Return the recent user events to send in a push/pull, grouped by Lamport time."""
-        oldest = self.first_recent
+    def slots(self, first: int | None = None) -> tuple[EventSlot, ...]:
+        """Return the recent user events, or those from Lamport time `first` on, grouped by Lamport time."""
+        oldest = self.first_recent if first is None else first
         return tuple(
             EventSlot(
                 slot.ltime,

@@ -49,12 +49,12 @@ class EventContent(NamedTuple):
     has_hashes: bool = False
     lacks_events: bool | None = None
     """Whether the local node needs the peer's events; None if it has not compared them."""
+    first_event: int | None = None
+    """Lamport time from which events are sent; None for the recent ones."""
 
 
 AS_IN_SERF: Final = EventContent(has_events=True)
 HASHES_ONLY: Final = EventContent(has_events=False, has_hashes=True)
-REPAIR: Final = EventContent(has_events=True, lacks_events=False)
-"""The request that brings a peer the events it lacks. The two have just compared, so the answer needs none."""
 
 
 class Merged(NamedTuple):
@@ -62,8 +62,8 @@ class Merged(NamedTuple):
 
     partners: int = 0
     """Number of additional push/pulls needed to resynchronize diverged Lamport clocks."""
-    answer: EventContent = AS_IN_SERF
-    """After a request: what to answer."""
+    reply: EventContent = AS_IN_SERF
+    """The content of the next message to the peer: the answer to its request, or a repair after its answer."""
     gap_since: float = math.inf
     """After an answer: since when the local node has had a user event that the peer lacks."""
 

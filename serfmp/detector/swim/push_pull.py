@@ -28,7 +28,7 @@ from typing import Annotated, Final
 from serfmp.bound import Bound
 from serfmp.detector.effects import AnswerStream, CloseStream, Endpoint
 from serfmp.detector.swim.admission import Admission
-from serfmp.detector.swim.context import AS_IN_SERF, HASHES_ONLY, REPAIR, Context, EventContent, Merged
+from serfmp.detector.swim.context import AS_IN_SERF, HASHES_ONLY, Context, EventContent, Merged
 from serfmp.detector.swim.local_node import LocalNode
 from serfmp.detector.swim.membership import Membership
 from serfmp.detector.swim.node_table import NodeRow, NodeState
@@ -210,11 +210,11 @@ class PushPull:
             else:
                 self.exchange(endpoint, done, join, content=content)
 
-        def merged(error: str, gap_since: float) -> None:
+        def repair_or_end(error: str, merged: Merged) -> None:
             # An event that arrived after the request was sent is probably still on its way to the peer.
-            if content.has_hashes and gap_since <= begun:
+            if content.has_hashes and merged.gap_since <= begun:
                 context.count("serfmp.push_pull.repairs")
-                self.exchange(endpoint, done, join=False, content=REPAIR)
+                self.exchange(endpoint, done, join=False, content=merged.reply)
             else:
                 end(error)
 
@@ -229,7 +229,7 @@ class PushPull:
                 end(str(fault))
                 return
             if isinstance(answer, PushPullReader):
-                self._work.append(self._merge_answer(answer, join, endpoint, merged))
+                self._work.append(self._merge_answer(answer, join, endpoint, repair_or_end))
             else:
                 end(
                     f"remote error: {answer.text}"
@@ -265,13 +265,13 @@ class PushPull:
         self._context.open_stream(endpoint, empty, self._context.profile.stream_timeout, answered)
 
     def _merge_answer(
-        self, reader: PushPullReader, join: bool, endpoint: Endpoint, end: Callable[[str, float], None]
+        self, reader: PushPullReader, join: bool, endpoint: Endpoint, end: Callable[[str, Merged], None]
     ) -> Iterator[int]:
         refutations = self._local.refutations
         error, merged = yield from self._merge(reader, join, endpoint, started=True)
         if self._local.refutations != refutations and self._context.departures.reminders:
             self._context.send(endpoint, self._local.alive_message())
-        end(error, merged.gap_since)
+        end(error, merged)
 
     # --- responder ----------------------------------------------------------------------------------------------------
 
@@ -303,7 +303,7 @@ class PushPull:
                 context.log("ERR", "memberlist", text)
             context.effects.append(CloseStream(stream))
         elif context.departures.careful_merges:
-            self._with_local_state(reader.join, merged.answer, send)
+            self._with_local_state(reader.join, merged.reply, send)
 
     # --- both ---------------------------------------------------------------------------------------------------------
 

@@ -5,11 +5,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from serfmp.detector.effects import AnswerStream
+from serfmp.detector.snapshot import snapshot_lines
 from serfmp.model.core_config import Departures
 from serfmp.model.events import UserEventReceived
 from serfmp.model.requests import JoinRequest
 from serfmp.wire.serf_messages import UserEvent
 from serfmp.wire.serf_state import HASHES_LIMIT
+from serfmp.wire.snapshot import replay as replay_snapshot
 from tests.detector.rig import PORT, Rig, address_of
 
 OLD = Departures(event_hashes=False)
@@ -75,6 +77,7 @@ A, B, C = (1, b"a"), (2, b"b"), (2, b"c")
         ([A, B], [A], NEW, [False, False, True, False]),
         ([A, B], [B], NEW, [False, False, True, False]),
         ([A, B], [A, C], NEW, [False, True, True, False]),
+        ([A], [(513, b"a")], NEW, [False, True, True, False]),
         ([A, B], [A, B], OLD, [False, True]),
         ([A, B], [A, C], OLD, [False, True, True, True]),
         ([A], [], OLD, [False, False, True, True]),
@@ -101,6 +104,18 @@ def test_an_event_that_is_on_its_way_starts_no_repair(peer):
     one.now += 0.1
     receive(one, [B])
     assert len(carry(one, other, streams)) == 2
+
+
+def test_the_clock_in_the_snapshot_does_not_pass_events_that_have_not_arrived():
+    one, other = node("one", [A, B]), node("other", [A])
+    (request,) = begin(one, other)
+    other.core.receive_stream(1, request.request, ("127.0.0.9", 40000), other.now)
+    finish_work(other)
+    other.take()
+    snapshot, *_ = replay_snapshot(snapshot_lines(other.saved))
+    restarted = node("other", found=snapshot)
+    exchange(one, restarted)
+    assert ran(restarted) == [B]
 
 
 def test_a_node_with_too_many_events_for_hashes_sends_the_events():
@@ -164,6 +179,9 @@ def test_hashes_deliver_what_a_full_exchange_delivers_and_then_no_event_travels(
         if not ours["config"]["keys"] or not theirs["config"]["keys"]:
             exchange(other, one)  # without a key, a node that is far behind trusts only an exchange that it starts
         results.append((ran(one), ran(other)))
-    assert results[0] == results[1]
+    # A responder that is behind also offers what only its own clock counts as recent, as 1.0 does in a request.
+    oldest = one.core._serf.events.first_recent
+    for full, hashed in zip(*results, strict=True):
+        assert [event for event in hashed if event in full or event[0] >= oldest] == full
     exchange(other, one)
     assert exchange(one, other) == exchange(other, one) == [False, False]
