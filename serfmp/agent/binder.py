@@ -89,9 +89,9 @@ class Binder:
             if bound.fileno() not in self.inherited.values():
                 bound.close()
 
-    def leave_to_next_agent(self) -> None:
+    def keep_for_next_agent(self) -> None:
         """Ask systemd to keep the DNS and HTTP sockets open while the agent restarts. Unix sockets are not kept."""
-        self._store.leave(self._for_next_agent)
+        self._store.hand_to_systemd(self._for_next_agent)
 
     def keep(self, bound: socket.socket | ListeningSocket) -> int:
         """Hold a socket open until this `Binder` is closed, and return the socket's file descriptor."""

@@ -43,7 +43,7 @@ def describe_reloaded(running: AgentConfig, new: AgentConfig, tags: Mapping[str,
     return lines
 
 
-def describe_kept(started: AgentConfig, new: AgentConfig) -> list[str]:
+def describe_needing_restart(started: AgentConfig, new: AgentConfig) -> list[str]:
     """Return a line for each change that needs a restart. `started` is the configuration before sockets were bound."""
     return [
         f"{line} (needs a restart, not applied)"

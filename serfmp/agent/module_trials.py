@@ -54,14 +54,16 @@ class ModuleTrials:
         self.search: Report | None = None
         """The discovered handlers and the module's source snapshot; None until discovery finishes."""
         self._reports: dict[Surroundings, Report] = {}
-        self._policy = self.complete(named[0]).run if named and not is_searched else self._place(settings.policy)
+        self._policy = (
+            self.complete(named[0]).run if named and not is_searched else self._resolve_paths(settings.policy)
+        )
         """The environment, working directory and limits to use when next importing the module to find its handlers."""
         self._reads_options = is_searched
         self._first_failure: Report | None = None
 
     def complete(self, spec: HandlerSpec) -> HandlerSpec:
         """Return a copy of a configured handler or check with the module's settings filled in."""
-        policy = self._place(self.settings.complete(spec.run))
+        policy = self._resolve_paths(self.settings.complete(spec.run))
         policy = structs.replace(policy, shares_host=self._shares_host(spec))
         return structs.replace(spec, run=policy)
 
@@ -71,7 +73,7 @@ class ModuleTrials:
         if isinstance(directory := merged.get("cwd"), str):  # before the parser looks for it
             merged["cwd"] = os.path.join(self._base, directory)
         spec = parse_object(merged)
-        policy = structs.replace(self._place(spec.run), shares_host=self._shares_host(spec))
+        policy = structs.replace(self._resolve_paths(spec.run), shares_host=self._shares_host(spec))
         return structs.replace(spec, action=PythonCall(self.settings.module, function), run=policy)
 
     def start_search(self) -> TrialImport:
@@ -130,7 +132,7 @@ class ModuleTrials:
         # Checks (no patterns) never share a process: waiting behind a long call would mark the service down.
         return self.settings.shared_host and bool(spec.patterns)
 
-    def _place(self, policy: RunPolicy) -> RunPolicy:
+    def _resolve_paths(self, policy: RunPolicy) -> RunPolicy:
         """Return a copy of `policy` with its relative paths resolved against `base`."""
         if not self._base:
             return policy

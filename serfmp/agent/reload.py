@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from serfmp.agent.config_changes import describe_kept, describe_reloaded
+from serfmp.agent.config_changes import describe_needing_restart, describe_reloaded
 from serfmp.agent.config_reading import Reading, describe_internal_error, read_config
 from serfmp.agent.handler_warnings import describe_withheld
 from serfmp.config.features import local_services, python_calls, validate_tag_change
@@ -234,7 +234,9 @@ class Reload:
         except UserError as error:
             raise UserError(f"Failed to update tags: {error}") from None
         changes = describe_reloaded(running, read, tags)
-        changes += map(self._source.latest.redact, describe_kept(self._started, read))  # their files were not opened
+        changes += map(
+            self._source.latest.redact, describe_needing_restart(self._started, read)
+        )  # their files were not opened
         if kept_key:
             changes.append(f"{kept_key} removed, so clients would need no token (needs a restart, not applied)")
         self._given_tags = given

@@ -66,7 +66,7 @@ _NETWORK: Final = "network"
 _LONGEST_SOCKET: Final = len("/bus/consumers.4294967295")
 
 
-class _Place(NamedTuple):
+class _OpenDirectory(NamedTuple):
     """A handle to an open directory: the descriptor and path prefix from `files.open_directory`."""
 
     descriptor: files.Directory
@@ -84,7 +84,7 @@ class _Place(NamedTuple):
             self.remove(name)
 
     @contextmanager
-    def enter(self, name: str, mode: int | None = None) -> Iterator[_Place]:
+    def enter(self, name: str, mode: int | None = None) -> Iterator[_OpenDirectory]:
         """Open and yield a subdirectory that this user owns, or raise OSError.
 
         With `mode`, create it if needed and set its mode.
@@ -97,7 +97,7 @@ class _Place(NamedTuple):
                 if (user := os.fstat(descriptor).st_uid) != files.own_user():
                     raise PermissionError(errno.EACCES, f"'{name}' belongs to another user (uid {user})")
                 files.set_rights(descriptor, mode)
-            yield _Place(descriptor, prefix)
+            yield _OpenDirectory(descriptor, prefix)
 
 
 class RuntimeDirectory:
@@ -165,11 +165,11 @@ class RuntimeDirectory:
             time.sleep(LOCKED_S / 50)
 
     @contextmanager
-    def _directories(self) -> Iterator[tuple[_Place, _Place, _Place]]:
+    def _directories(self) -> Iterator[tuple[_OpenDirectory, _OpenDirectory, _OpenDirectory]]:
         """Yield the agent's directory, `bus` and `public`; create them if they are missing."""
         with (
             containing_directory(str(self.path), make_mode=BASE_MODE, private=True) as (base, name),
-            _Place(base).enter(name, BASE_MODE) as own,
+            _OpenDirectory(base).enter(name, BASE_MODE) as own,
             own.enter(self.bus.name, BUS_MODE) as bus,
             own.enter(self.public.name, PUBLIC_MODE) as public,
         ):
@@ -207,7 +207,7 @@ class RuntimeDirectory:
             listener.restore()
         return {listener.socket.fileno() for listener in missing}
 
-    def _acquire(self, own: _Place) -> IO[str]:
+    def _acquire(self, own: _OpenDirectory) -> IO[str]:
         lock = _open_lock(own.descriptor, own.prefix + _LOCK)
         try:
             files.lock_for_process(lock.fileno())
@@ -251,7 +251,7 @@ class RuntimeDirectory:
             for entry in entries:
                 if prefix + entry.name != own_name and _NAME.fullmatch(entry.name):
                     with suppress(OSError):  # of another user, in use, or removed by another agent
-                        _remove_agent(_Place(base, prefix), entry.name)
+                        _remove_agent(_OpenDirectory(base, prefix), entry.name)
                 if time.monotonic() > limit:
                     break
 
@@ -273,7 +273,7 @@ def socket_room(directory: Path) -> float:
     return SOCKET_PATH_LIMIT - _LONGEST_SOCKET - len(os.fsencode(directory)) if HAS_UNIX_SOCKETS else math.inf
 
 
-def _note_network(own: _Place) -> None:
+def _note_network(own: _OpenDirectory) -> None:
     """Record the agent's network namespace as the target of a symlink.
 
     Unlike a file, a symlink is written atomically and needs no free disk space.
@@ -284,7 +284,7 @@ def _note_network(own: _Place) -> None:
             os.symlink(identity, own.prefix + _NETWORK, dir_fd=own.descriptor)
 
 
-def _remove_agent(base: _Place, name: str) -> None:
+def _remove_agent(base: _OpenDirectory, name: str) -> None:
     """Remove the directory of an agent that has exited. Raise OSError on failure, or if the agent is still running."""
     with base.enter(name) as own, ExitStack() as opened:
         lock = files.open_at(own.descriptor, own.prefix + _LOCK, os.O_RDWR)
@@ -311,7 +311,7 @@ def _open_lock(directory: files.Directory, name: str) -> IO[str]:
     return lock
 
 
-def _give_to_group(directory: _Place, path: Path, group: str) -> None:
+def _give_to_group(directory: _OpenDirectory, path: Path, group: str) -> None:
     """Change the group of a directory. Raise `UserError` if there is no such group, or the agent is not in it."""
     if not group or directory.descriptor is None:
         return

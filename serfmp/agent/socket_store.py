@@ -46,7 +46,7 @@ class SocketStore:
                 self.inherited.append(socket.socket(fileno=descriptor))
         self._notify(f"FDSTOREREMOVE=1\nFDNAME={NAME}")
 
-    def leave(self, descriptors: Sequence[int]) -> None:
+    def hand_to_systemd(self, descriptors: Sequence[int]) -> None:
         """Ask systemd to keep these sockets open across an agent restart."""
         if self._is_offered and descriptors:
             self._notify(f"FDSTORE=1\nFDNAME={NAME}", descriptors)

@@ -408,7 +408,7 @@ class Supervisor:
         for process in self.processes:
             process.signal(KILL)
         if self._exit_code == EXIT_RESTART:
-            self._binder.leave_to_next_agent()
+            self._binder.keep_for_next_agent()
         # Before any file is touched: while a disk hangs, the next agent can already bind the ports.
         self._binder.close()
         if self._runtime is not None:

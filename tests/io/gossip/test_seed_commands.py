@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from serfmp.agent.config_changes import describe_kept
+from serfmp.agent.config_changes import describe_needing_restart
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError
 from serfmp.io.gossip.seed_commands import ADDRESSES_LIMIT, parse_output, run_seed_command
@@ -48,7 +48,7 @@ def test_a_line_with_anything_else_is_skipped(line: str) -> None:
 def test_messages_and_members_do_not_get_the_arguments() -> None:
     for seed in ("exec:discover key=hidden", "exec:KEY=hidden discover"):
         assert "hidden" not in describe_seed(seed) + shared_form(seed)
-        (change,) = describe_kept(AgentConfig("one"), AgentConfig("one", retry_join=(seed,)))
+        (change,) = describe_needing_restart(AgentConfig("one"), AgentConfig("one", retry_join=(seed,)))
         assert "hidden" not in change
     assert shared_form("exec:list web") != shared_form("exec:list db")
 
