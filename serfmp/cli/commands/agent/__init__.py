@@ -127,7 +127,7 @@ def _run_agent(source: ConfigSource) -> int:
     try:
         given = source.read()
     except UserError as error:
-        if _may_pass(error, {}):
+        if _may_be_transient(error, {}):
             raise
         return _refuse_files(error)
     values = dict(given.values)  # a copy, because startup removes the values that it rejects
@@ -143,7 +143,7 @@ def _run_agent(source: ConfigSource) -> int:
             listening.close()
         # Without `errors`, the cause may be transient: a port is in use, or a Python handler's database is not up yet.
         # Later errors may only follow from the first: without its keyring, an agent cannot have orchestration either.
-        if not given.errors or _may_pass(given.errors[0], values):
+        if not given.errors or _may_be_transient(given.errors[0], values):
             raise
         return _refuse_files(error)
 
@@ -151,7 +151,7 @@ def _run_agent(source: ConfigSource) -> int:
 run.params.sort(key=attrgetter("opts"))  # the order of the help
 
 
-def _may_pass(error: UserError, values: dict[str, Any]) -> bool:
+def _may_be_transient(error: UserError, values: dict[str, Any]) -> bool:
     """Return whether a configuration error may be transient, such as a network interface missing during boot."""
     key = error.key if isinstance(error, SettingError) else ""
     if key in {"interface", "mdns.interface", "enable_syslog", "syslog_socket"}:

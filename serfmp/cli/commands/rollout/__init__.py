@@ -74,7 +74,7 @@ ALL_NODES: Final = "all"
 _DEFAULTS: Final = RolloutOptions()
 
 
-class _Wishes(NamedTuple):
+class _ReportFlags(NamedTuple):
     """The flags that decide what is printed after a run."""
 
     output: str
@@ -229,7 +229,7 @@ def run(
     mode = _find_mode(words, form, shows_list=shows_list, kills_without_replace=kill and not (replace or rollback))
     missing = "A rollout name must be specified."
     name, payload = ("", b"") if mode else name_and_payload(words, missing, payload_file)
-    wishes = _Wishes("" if output is None else output or ALL_NODES, resume, planned["skip"], planned["force"])
+    flags = _ReportFlags("" if output is None else output or ALL_NODES, resume, planned["skip"], planned["force"])
     view = ProgressView(form)
     with (
         _refusal_printed(form if mode in {"", "resume"} else "text"),
@@ -239,38 +239,38 @@ def run(
         rollouts = Rollouts(client, on_progress=view.update, on_warning=view.warn, reconnect=partial(connect, rpc))
         code = 0
         if mode == "resume":
-            code = _follow(wishes, rollouts, view, partial(rollouts.resume, resume, wishes.skip, force=wishes.force))
+            code = _follow(flags, rollouts, view, partial(rollouts.resume, resume, flags.skip, force=flags.force))
         elif mode == "list":
             print_list(form, rollouts.list(*words), *words)
         elif mode == "abort":
             report = rollouts.abort(abort, kill=kill)
             print_report(form, report, advise_rollback(rollouts, report, None))
             code = EXIT_NOT_OK if report.problems else 0
-        elif mode == "show" and wishes.output:
-            _print_output(rollouts, show, wishes.output)
+        elif mode == "show" and flags.output:
+            _print_output(rollouts, show, flags.output)
         elif mode == "show":
-            code = _show(wishes, rollouts, view, form, show)
+            code = _show(flags, rollouts, view, form, show)
         elif mode == "forget":
             problems = rollouts.forget(forget)
             print_forgotten(form, forget, problems)
             code = EXIT_NOT_OK if problems else 0
         else:
             options = _read_options(**planned)
-            _question_mode_as_word(rollouts, words, options)
+            _check_missing_dash(rollouts, words, options)
             if not options.force:
                 await_cluster(client)
             if rollback:
                 plan = rollouts.plan_rollback(name, payload, **{key: getattr(options, key) for key in _given(planned)})
             else:
                 plan = rollouts.plan(name, payload, options)
-            if wishes.output not in {"", ALL_NODES}:
-                require_known("output", [wishes.output], plan.targets, "target")
+            if flags.output not in {"", ALL_NODES}:
+                require_known("output", [flags.output], plan.targets, "target")
             if dry_run:
                 problems = rollouts.check(plan, replace=replace)
                 print_plan(form, plan, problems)
                 code = EXIT_NOT_STARTED if problems else 0
             else:
-                code = _follow(wishes, rollouts, view, partial(rollouts.run, plan, replace=replace, kill=kill))
+                code = _follow(flags, rollouts, view, partial(rollouts.run, plan, replace=replace, kill=kill))
         with rollouts.client, contextlib.suppress(ClientError, OutputError, KeyboardInterrupt):
             flush()
             if code != EXIT_INTERRUPTED and is_serf(rollouts.client.stats()):
@@ -323,7 +323,7 @@ def _find_mode(words: tuple[str, ...], form: str, *, shows_list: bool, kills_wit
     return mode
 
 
-def _question_mode_as_word(rollouts: Rollouts, words: tuple[str, ...], options: RolloutOptions) -> None:
+def _check_missing_dash(rollouts: Rollouts, words: tuple[str, ...], options: RolloutOptions) -> None:
     """Detect a mode flag, such as `-abort`, that was typed as a positional argument.
 
     Warn that `rollout deploy status` would send "status" as the payload, and ask an interactive user to confirm. Raise
@@ -366,7 +366,7 @@ def _read_options(tags: tuple[str, ...], **others: Any) -> RolloutOptions:
     return RolloutOptions(tags=by_key, **others)
 
 
-def _show(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, form: str, rollout: str) -> int:
+def _show(flags: _ReportFlags, rollouts: Rollouts, view: ProgressView, form: str, rollout: str) -> int:
     """Print a rollout and the release saved under its name with `-keep`. Either may be missing."""
     try:
         report = rollouts.show(rollout)
@@ -388,7 +388,7 @@ def _show(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, form: str, ro
         if task.keep:
             view.warn(str(error))
             code = code or EXIT_NOT_OK
-    advice = advise_rollback(rollouts, report, None) + _advise(wishes, report) + (advise_catch_up(kept) if kept else [])
+    advice = advise_rollback(rollouts, report, None) + _advise(flags, report) + (advise_catch_up(kept) if kept else [])
     last_runs = rollouts.last_runs(task.name) if rollout == task.name and task.payload else {}
     print_report(form, report, advice, kept, last_runs)
     return code or (EXIT_NOT_OK if kept and rollout in {task.name, kept.release.id} and not kept.is_complete else 0)
@@ -403,7 +403,7 @@ def _print_output(rollouts: Rollouts, rollout: str, node: str) -> None:
     print_outputs({node: outputs[node]} if node in outputs else outputs, is_labeled=node not in outputs)
 
 
-def _follow(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, drive: Callable[[], RolloutReport]) -> int:
+def _follow(flags: _ReportFlags, rollouts: Rollouts, view: ProgressView, drive: Callable[[], RolloutReport]) -> int:
     releases = kept_releases.read_known(rollouts.client)
     try:
         with _stopped_by_signals(rollouts, view):
@@ -411,13 +411,13 @@ def _follow(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, drive: Call
     except KeyboardInterrupt:
         view.close()
         if view.last is not None:
-            _print_last_words(view.last, releases.get(view.last.plan.task.name), wishes)
+            _print_forced_exit_advice(view.last, releases.get(view.last.plan.task.name), flags)
         return EXIT_INTERRUPTED
     previous = releases.get(report.plan.task.name)
-    view.finish(report, advise_rollback(rollouts, report, previous) + _advise(wishes, report))
-    if wishes.output and report.outcome is not RolloutOutcome.REFUSED:
+    view.finish(report, advise_rollback(rollouts, report, previous) + _advise(flags, report))
+    if flags.output and report.outcome is not RolloutOutcome.REFUSED:
         try:
-            _print_output(rollouts, report.plan.task.id, wishes.output)
+            _print_output(rollouts, report.plan.task.id, flags.output)
         except (UserError, ClientError) as error:  # the exit code must not say that nothing was started
             complain(visible(f"Error reading the output: {error}"))
     if previous:
@@ -427,7 +427,7 @@ def _follow(wishes: _Wishes, rollouts: Rollouts, view: ProgressView, drive: Call
     return _EXIT_CODES.get(report.outcome, EXIT_NOT_OK)
 
 
-def _print_last_words(report: RolloutReport, kept: KeptRelease | None, wishes: _Wishes) -> None:
+def _print_forced_exit_advice(report: RolloutReport, kept: KeptRelease | None, flags: _ReportFlags) -> None:
     """Print how to resume or roll back when a second interrupt forces an exit. No host is queried."""
     complain("Handlers that are already running will continue.")
     if report.plan.rollback:
@@ -437,7 +437,7 @@ def _print_last_words(report: RolloutReport, kept: KeptRelease | None, wishes: _
     advice = advise_without_agent(report, kept)
     if not advice and needs_remedy(report, kept):
         advice = [("To see how to roll back", command_for(report, "show"))]
-    for line in describe_lines([*advice, ("Continue with", command_for(report, "resume", wishes.skip))]):
+    for line in describe_lines([*advice, ("Continue with", command_for(report, "resume", flags.skip))]):
         complain(visible(line))
 
 
@@ -474,5 +474,5 @@ def _stopped_by_signals(rollouts: Rollouts, view: ProgressView) -> Iterator[None
             signal.signal(number, handler)
 
 
-def _advise(wishes: _Wishes, report: RolloutReport) -> Advice:
-    return advise(report, is_resume=bool(wishes.resume), skip=wishes.skip, force=wishes.force)
+def _advise(flags: _ReportFlags, report: RolloutReport) -> Advice:
+    return advise(report, is_resume=bool(flags.resume), skip=flags.skip, force=flags.force)

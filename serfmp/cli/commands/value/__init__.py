@@ -124,7 +124,7 @@ def _set(rpc: RpcOptions, form: str, key: str, value: str, if_missing: bool, **w
     content = _read_value(value)
     with (reading if if_missing else connected)(rpc) as client:
         if if_missing and (entry := value_changes.find_present(client, key)):
-            return value_changes.keep(client, entry, wait, form)
+            return value_changes.report_existing(client, entry, wait, form)
         return value_changes.change(client, key, content, wait, form)
 
 

@@ -74,7 +74,7 @@ def find_present(client: Client, key: str) -> ValueEntry | None:
         return client.get_value(key)
 
 
-def keep(client: Client, entry: ValueEntry, wait: Wait, form: str) -> int:
+def report_existing(client: Client, entry: ValueEntry, wait: Wait, form: str) -> int:
     """Report an existing value that `-if-missing` did not overwrite.
 
     `-wait` still waits for the existing value to replicate. Otherwise, rerunning a command whose wait had timed out
