@@ -218,7 +218,7 @@ class BaseClient:
         fall back to TCP if this process has lost permission to open the socket.
         """
         address = self._address
-        must_leave = may_leave and isinstance(address, ControlAddress) and address.is_forfeited()
+        must_leave = may_leave and isinstance(address, ControlAddress) and address.has_lost_access()
         if must_leave or isinstance(address, FallbackAddress):
             self._address = find_address(has_tls=False)
 

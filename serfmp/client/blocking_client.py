@@ -87,12 +87,12 @@ class Client(BaseClient):
         super().__init__(address, auth=auth, limit_s=limit_s, tls=tls, connect_wait_s=connect_wait_s, lazy=lazy)
         self._opened: WeakGroup[Connection] = WeakGroup()
         self._idle: deque[Connection] = deque()
-        self._home: Connection | None = None
+        self._stream_connection: Connection | None = None
         """The connection that carries all subscriptions."""
         self._shared: SharedConnection | None = None
         """Runs the subscription connection's I/O in a background thread; None after `keep_to_one_thread`."""
-        self._home_lock = _thread.RLock()
-        """Held while the subscription connection (`_home`) and its I/O thread (`_shared`) are replaced."""
+        self._stream_lock = _thread.RLock()
+        """Held while the subscription connection (`_stream_connection`) and its I/O thread (`_shared`) are replaced."""
         self._is_single = False
         self.is_selected = False
         """Whether the program called `fileno` in order to use `select`. Internal."""
@@ -127,7 +127,7 @@ class Client(BaseClient):
             connection.abort()
         self._waiters.wake()
         self._close_idle()
-        self._close_home(self._home, self._shared)
+        self._close_stream_connection(self._stream_connection, self._shared)
         self.lost = self.lost or ConnectionLostError("client closed")
         for link in links:
             link.close()
@@ -136,7 +136,7 @@ class Client(BaseClient):
         """Drop the parent's connections in a forked child. This is called automatically. Internal."""
         if self._shared is not None:
             self._shared.disown()
-        self._home_lock, self._home, self._shared, self._idle = _thread.RLock(), None, None, deque()
+        self._stream_lock, self._stream_connection, self._shared, self._idle = _thread.RLock(), None, None, deque()
         self.lost, self._is_forked = ConnectionLostError("the connection belongs to the parent process"), True
 
     def register(self, name: str, **keys: Any) -> serfmp.client.Registration:
@@ -233,8 +233,8 @@ class Client(BaseClient):
         for is_last in (False, True):
             self._prepare(request)
             carrier = self._choose_carrier(request.command, request.limit_s)
-            if self.connections > 1 and self._home is not None:
-                self._home.check_response(request)
+            if self.connections > 1 and self._stream_connection is not None:
+                self._stream_connection.check_response(request)
             try:
                 self._call(carrier, request)
                 break
@@ -255,8 +255,8 @@ class Client(BaseClient):
         # The agent knows a received query, and the holder of an instance, by their connection.
         is_bound = command in {"respond", "stop"} or (self._holds_instance and command in {"register", "deregister"})
         if self._is_single or is_bound or command in self.record_types:
-            home = self._find_home()
-            return self._shared or home
+            stream_connection = self._get_stream_connection()
+            return self._shared or stream_connection
         try:
             return self._borrow(limit_s=limit_s)
         except ConnectionLostError:
@@ -279,14 +279,14 @@ class Client(BaseClient):
     def send(self, request: CommandCall[object, object]) -> None:
         """Send a request without waiting for its answer. Requires `keep_to_one_thread`. Internal."""
         self._prepare(request)
-        self._find_home().send(request)
+        self._get_stream_connection().send(request)
 
     # --- subscriptions ------------------------------------------------------------------------------------------------
 
     @property
     def subscriptions(self) -> Collection[int]:
         """The sequence numbers of the open subscriptions. Internal."""
-        return () if self._home is None else self._home.subscriptions
+        return () if self._stream_connection is None else self._stream_connection.subscriptions
 
     def either(self, stream: Stream, monitor: Monitor) -> Iterator[serfmp.client.Event | str]:
         """Return an iterator over both a stream's events and a monitor's log lines, as they arrive.
@@ -338,20 +338,20 @@ class Client(BaseClient):
 
     def _wait_until_true(self, condition: Callable[[], object], limit_s: float | None) -> bool:
         """Block until `condition()` is true or the client is closed. Return False if `limit_s` seconds pass first."""
-        if self._is_single and self._home is not None:
-            return self._home.read_until(lambda: self.is_closed or condition(), limit_s)
+        if self._is_single and self._stream_connection is not None:
+            return self._stream_connection.read_until(lambda: self.is_closed or condition(), limit_s)
         return self._waiters.wait(lambda: self.is_closed or condition(), limit_s)
 
     def unsubscribe(self, subscription: Subscription[object], *, may_block: bool = True) -> None:
         """Implement a subscription's `close`. Finalizers must pass `may_block=False`. Internal."""
         FORKS.check()
-        shared, home = self._shared, self._home
+        shared, stream_connection = self._shared, self._stream_connection
         if subscription.end():
             self._prepare(request := calls.stop(subscription.sequence))
             if shared is not None:
                 shared.post(request)
-            elif home is not None and may_block:
-                home.call(request)
+            elif stream_connection is not None and may_block:
+                stream_connection.call(request)
         self._waiters.wake()
 
     # --- connections --------------------------------------------------------------------------------------------------
@@ -383,8 +383,8 @@ class Client(BaseClient):
         self.is_selected = True
         for subscription in self._selected:
             subscription.begin_reading()
-        home = self._home or self._find_home()
-        return home.descriptor if home.lost is None else -1
+        stream_connection = self._stream_connection or self._get_stream_connection()
+        return stream_connection.descriptor if stream_connection.lost is None else -1
 
     def restore_connection(self, *, may_wait: bool = True) -> None:
         """Connect if there is no live connection, as every call does. Raise `ClientError` on failure.
@@ -393,36 +393,36 @@ class Client(BaseClient):
         """
         FORKS.check()
         if self._is_single:
-            self._find_home(may_wait=may_wait)
+            self._get_stream_connection(may_wait=may_wait)
         else:
             self._give_back(self._borrow(may_wait=may_wait))
 
-    def _find_home(self, *, may_wait: bool = True) -> Connection:
+    def _get_stream_connection(self, *, may_wait: bool = True) -> Connection:
         """Return the connection that carries subscriptions, replacing it first if it was lost."""
-        home, shared = self._home, self._shared
-        if home is not None:
+        stream_connection, shared = self._stream_connection, self._shared
+        if stream_connection is not None:
             if self._is_single:
-                home.read_waiting()
-            if home.lost is None:
-                return home
-            self._note_loss(home.lost)
+                stream_connection.read_waiting()
+            if stream_connection.lost is None:
+                return stream_connection
+            self._note_loss(stream_connection.lost)
         connection = self._borrow(may_wait=may_wait)
         new_shared = None if self._is_single else SharedConnection(connection, self._waiters)
-        with self._home_lock:
-            if self._home is home:
-                self._shared, self._home = new_shared, connection
+        with self._stream_lock:
+            if self._stream_connection is stream_connection:
+                self._shared, self._stream_connection = new_shared, connection
             else:  # another thread was faster
-                home, shared = connection, new_shared
-        self._close_home(home, shared)
+                stream_connection, shared = connection, new_shared
+        self._close_stream_connection(stream_connection, shared)
         if self.is_closed:
-            self._close_home(connection, new_shared)
-        return self._home or connection
+            self._close_stream_connection(connection, new_shared)
+        return self._stream_connection or connection
 
-    def _close_home(self, home: Connection | None, shared: SharedConnection | None) -> None:
+    def _close_stream_connection(self, stream_connection: Connection | None, shared: SharedConnection | None) -> None:
         if shared is not None:
             shared.stop()
-        if home is not None:
-            home.close(ConnectionLostError("client closed"))
+        if stream_connection is not None:
+            stream_connection.close(ConnectionLostError("client closed"))
             self._waiters.wake()
 
     def _borrow(self, *, may_wait: bool = True, limit_s: float | None = LIMIT_OF_CLIENT) -> Connection:
@@ -435,8 +435,8 @@ class Client(BaseClient):
             if connection.lost is None:
                 return connection
             self._note_loss(connection.lost)
-        if self._home is not None and self._home.lost is not None and not self.reconnect:
-            self._note_loss(self._home.lost)
+        if self._stream_connection is not None and self._stream_connection.lost is not None and not self.reconnect:
+            self._note_loss(self._stream_connection.lost)
         if self.lost is not None and self.connections and not (self.reconnect or self._is_forked):
             raise self.lost.with_traceback(None)
         while not self.is_closed:

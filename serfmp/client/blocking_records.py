@@ -94,7 +94,7 @@ class _Renewable(Records[T]):
         request = Renewal(self._command, self._record)
         request.renewed = self
         try:
-            with self._client._home_lock:
+            with self._client._stream_lock:
                 if not isinstance(self.lost, ForkedError):  # another thread was faster
                     return
                 self.lost = None

@@ -33,7 +33,7 @@ class ControlAddress(str):  # noqa: SLOT000  a subclass of `str` cannot have a s
     def __init__(self, _address: str) -> None:
         self._found_by = user_id()
 
-    def is_forfeited(self) -> bool:
+    def has_lost_access(self) -> bool:
         """Return whether the process switched to a user who cannot open the socket. False if the socket is missing."""
         path = self.removeprefix("unix://")
         if user_id() == self._found_by:

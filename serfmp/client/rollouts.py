@@ -76,11 +76,11 @@ that runs apt may restart the agent.
 SLOW_RESTART: Final = 10.0
 """Seconds without a connection before warning the operator. Longer than a normal agent restart."""
 
-_CURES: Final = {Doubt.JOINING: ProblemKind.NEEDS_FORCE, Doubt.FETCHING: ProblemKind.NONE}
+_PROBLEM_KINDS: Final = {Doubt.JOINING: ProblemKind.NEEDS_FORCE, Doubt.FETCHING: ProblemKind.NONE}
 """The fix to suggest for each cause of a stale view. The default is to force-leave failed members."""
 
 
-class _ClientHost:
+class _ClientContext:
     """Gives the rollout driver access to the cluster through a `Client`, during one `run` or `resume`."""
 
     def __init__(self, client: Client, on_warning: Callable[[str], None]) -> None:
@@ -124,18 +124,18 @@ class _ClientHost:
         members, sections = as_seen_by(plan, read_members(client)), client.stats()
         self.node, stats = sections["agent"]["name"], sections["serf"]
         doubt, recent = "" if force else describe_refusal(stats), stats.get("recently_absent")
-        cure = _CURES.get(read_doubt(stats), ProblemKind.NEEDS_FORCE_LEAVE) if doubt else ProblemKind.NONE
+        kind = _PROBLEM_KINDS.get(read_doubt(stats), ProblemKind.NEEDS_FORCE_LEAVE) if doubt else ProblemKind.NONE
         if self._connections not in {0, client.connections}:  # the client has reconnected automatically
             self.on_reconnect()
         self._connections = client.connections
         if needs_records and not doubt:
             outdated = [one.name for one in members if one.status == "alive" and lacks_record(one.tags, one.record)]
             if outdated:
-                doubt, cure = _refuse_outdated(outdated), ProblemKind.NEEDS_FORCE
+                doubt, kind = _refuse_outdated(outdated), ProblemKind.NEEDS_FORCE
         self._expected.difference_update(member.name for member in members)
         if self._expected and began < self._expected_until:
             doubt = doubt or "the agent has not rejoined its cluster since it restarted"
-        self.doubt_kind = cure
+        self.doubt_kind = kind
         self._view = ClusterView(members, doubt, None if recent is None else set(shlex.split(recent)))
         self._next_read = began + min(max(TICK, (time.monotonic() - began) / VIEW_SHARE), VIEW_AGE)
 
@@ -207,7 +207,7 @@ class Rollouts:
         self._on_progress = on_progress
         self._on_warning = on_warning
         self._reconnect = reconnect
-        self._host = _ClientHost(client, on_warning)
+        self._host = _ClientContext(client, on_warning)
         self._requests: list[Query] = []
         """The rollout protocol's queries that may still be open. `settle` waits for them."""
 
@@ -279,7 +279,7 @@ class Rollouts:
     @_client_errors()
     def check(self, plan: RolloutPlan, *, replace: bool = False) -> tuple[str, ...]:
         """Do a dry run, and return the problems that would prevent `run` from starting."""
-        progress, host = RolloutProgress(plan), _ClientHost(self.client, self._on_warning)
+        progress, host = RolloutProgress(plan), _ClientContext(self.client, self._on_warning)
         # Planning has waited for the records.
         read_view = partial(host.read_view, self.client, plan, needs_records=False, force=plan.force)
         self._run(RolloutDriver(procedures.rehearse(progress, host, replace=replace)), read_view, lambda: None)
@@ -357,7 +357,7 @@ class Rollouts:
         """
         progress = self._find_all(rollout, must_be_unique=True)
         self._drive(procedures.abort(progress, self._absent(progress.plan), kill=kill))
-        host = _ClientHost(self.client, self._on_warning)
+        host = _ClientContext(self.client, self._on_warning)
         read_view = partial(host.read_view, self.client, progress.plan, needs_records=False, force=False)
         self._run(RolloutDriver(procedures.name_drains(progress, host)), read_view, lambda: None)
         return self._with_members(progress.report())
@@ -400,7 +400,7 @@ class Rollouts:
     @_client_errors()
     def last_runs(self, name: str) -> dict[str, LastRun]:
         """Return each live member's last run of the rollout `name`. Agents up to version 0.6.0 do not report it."""
-        gather = Survey(ListRuns(name, wants_last_runs=True, history=History.NONE), self._tagged_members())
+        gather = Survey(ListRuns(name, wants_last_runs=True, history=History.NONE), self._orchestration_members())
         self._drive(step for step in [gather])
         return find_last_runs(name, gather.replies)
 
@@ -449,14 +449,14 @@ class Rollouts:
         return named[:-1] if named and named[-1].task.id == task.id else ()
 
     def _survey(self, request: ListRuns) -> tuple[Sequence[RolloutSummary], Mapping[str, Reply]]:
-        survey = Survey(request, self._tagged_members())
+        survey = Survey(request, self._orchestration_members())
         summaries = self._drive(status_queries.summarize_all(survey, request.history))
         self._warn(grouped(survey.refusals))
         if doubt := _find_doubt(self.client):
             self._on_warning(f"rollouts may be missing, because {doubt}")
         return summaries, survey.replies
 
-    def _tagged_members(self) -> Collection[str]:
+    def _orchestration_members(self) -> Collection[str]:
         members = planning.tagged_members(read_members(self.client))
         if not members:
             raise UserError(
@@ -475,7 +475,7 @@ class Rollouts:
     def _find(self, rollout: str, *, must_be_unique: bool = False) -> RolloutPlan:
         if not re.match(ID_PATTERN, rollout):
             rollout = self._find_id(rollout, must_be_unique=must_be_unique)
-        return unpack_plan(self._drive(status_queries.find(rollout, self._tagged_members())))
+        return unpack_plan(self._drive(status_queries.find(rollout, self._orchestration_members())))
 
     def _find_all(self, rollout: str, *, must_be_unique: bool = False) -> RolloutProgress:
         """Look up a rollout, including the nodes that it admitted after it was planned."""
@@ -573,7 +573,7 @@ class Rollouts:
             )
             return progress.report()
         finally:
-            self._host = _ClientHost(self.client, self._on_warning)
+            self._host = _ClientContext(self.client, self._on_warning)
 
     def _is_in_own_run(self, progress: RolloutProgress) -> bool:
         own = progress.targets.get(self._host.node)
