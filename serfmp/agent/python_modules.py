@@ -19,10 +19,10 @@ from msgspec import structs
 from serfmp.agent.module_trials import ModuleTrials
 from serfmp.agent.trial_import import Found, Report, TrialImport
 from serfmp.bound import Bound
-from serfmp.config.abilities import validate_limits
 from serfmp.config.features import validate_value_handlers
 from serfmp.config.handlers import HANDLERS_LIMIT
 from serfmp.config.module_settings import PROCESS_OPTIONS, ModuleSettings, parse_modules
+from serfmp.config.platform_support import validate_limits
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError, system_error_text
 from serfmp.model.handler_specs import HandlerSpec, PythonCall

@@ -23,7 +23,7 @@ from serfmp.agent.config_reading import Reading, describe_internal_error, read_c
 from serfmp.agent.handler_warnings import describe_withheld
 from serfmp.config.features import local_services, python_calls, validate_tag_change
 from serfmp.config.settings import SETTINGS
-from serfmp.config.tokens import find_kept_tokens, require_client_certificates
+from serfmp.config.tokens import find_removed_token, require_client_certificates
 from serfmp.errors import UserError
 from serfmp.model.events import EventKind
 from serfmp.model.questions import Body, Reloaded
@@ -214,7 +214,7 @@ class Reload:
         Raise `UserError` for invalid tags, or if the reload would admit anonymous clients.
         """
         running = self._running()
-        kept_key, kept_fields = find_kept_tokens(running, read)
+        kept_key, kept_fields = find_removed_token(running, read)
         read = read.changed(kept_fields)
         fields = {name: getattr(read, name) for name in _RELOADED} | {"load_id": os.urandom(8).hex()}
         require_client_certificates(running, running.changed(fields))

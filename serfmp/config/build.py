@@ -17,12 +17,12 @@ from typing import Final
 from msgspec import structs
 
 from serfmp.config import addresses
-from serfmp.config.abilities import validate_limits, validate_system
 from serfmp.config.declarations import Setting, SettingError, setting_errors
 from serfmp.config.features import build_features, validate_features
 from serfmp.config.handlers import parse_handlers
 from serfmp.config.interfaces import ANY_HOSTS, interface_address, require_interface
 from serfmp.config.keyring import decode_key, read_keyring_file
+from serfmp.config.platform_support import validate_limits, validate_system
 from serfmp.config.settings import DEFAULT_PORT, SETTINGS, AgentConfig
 from serfmp.config.tags_file import read_tags_file
 from serfmp.config.text_files import find_path_fault

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from serfmp.config import addresses
-from serfmp.config.abilities import validate_limits
 from serfmp.config.declarations import SettingError, setting_errors
+from serfmp.config.platform_support import validate_limits
 from serfmp.config.settings import AgentConfig
 from serfmp.config.tokens import Tokens
 from serfmp.model.handler_specs import PythonCall

@@ -282,7 +282,7 @@ def decode(
             found: list[str] = []
             values[key] = _converted(key, value, found)
             errors += [error + _place(error, key, lines) for error in found]
-            for warning in () if found else _find_doubts(key, value):
+            for warning in () if found else _find_warnings(key, value):
                 warn(warning + _place(warning, key, lines))
     if unknown:
         errors.append(f"'' has invalid keys: {', '.join(sorted(unknown))}")
@@ -321,7 +321,7 @@ def _texts(value: Json) -> Iterator[str]:
         yield value
 
 
-def _find_doubts(key: str, value: Json) -> Iterator[str]:
+def _find_warnings(key: str, value: Json) -> Iterator[str]:
     """Yield warnings about a valid value that is probably not what its author meant."""
     if isinstance(value, float) and not value.is_integer():
         yield f"'{key}' must be a whole number, so {value} is read as {int(value)}"

@@ -15,7 +15,7 @@ from serfmp.config.declarations import SettingError
 from serfmp.config.environment import VARIABLES, find_variables, read_variable
 from serfmp.config.files import FileError, find_files, line_of, read_file
 from serfmp.config.settings import DEFAULT_RPC_ADDRESS, SETTINGS, AgentConfig, Handlers, Tags, Texts
-from serfmp.config.tokens import PURPOSES
+from serfmp.config.tokens import PERMISSIONS
 from serfmp.errors import CausedError, RootCause, UserError, find_root_cause
 from serfmp.wire.address import join_host_port
 
@@ -52,7 +52,7 @@ DEPENDENT: Final = {
 }
 """Maps a setting to its dependent settings, which cannot be validated while it is invalid."""
 
-_TWINS: Final = {**{key: f"{key}_file" for key in PURPOSES}, **{f"{key}_file": key for key in PURPOSES}}
+_TWINS: Final = {**{key: f"{key}_file" for key in PERMISSIONS}, **{f"{key}_file": key for key in PERMISSIONS}}
 """Maps each token setting to its `_file` counterpart, and back."""
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 FILE_LIMIT: Final[Annotated[int, Bound("startup or reload fails")]] = 16384
 """Maximum size of a file with tokens, in bytes."""
 
-PURPOSES: Final = {"rpc_auth": Purpose.ALL, "read_token": Purpose.READ, "register_token": Purpose.REGISTER}
+PERMISSIONS: Final = {"rpc_auth": Purpose.ALL, "read_token": Purpose.READ, "register_token": Purpose.REGISTER}
 """The permissions that each token setting grants.
 
 Order matters: wherever a token is required, it also protects the operations listed after it. For example, `read_token`
@@ -49,9 +49,9 @@ def own_token(config: AgentConfig) -> str:
     return next(iter(list_tokens(config, "rpc_auth")), "")
 
 
-def describe_purposes(purposes: Purpose) -> str:
+def describe_permissions(purposes: Purpose) -> str:
     """Describe a restricted token's permissions for an error message: `this token can only ...`."""
-    return "this token can only " + " and ".join(word for purpose, word in _WORDS.items() if purpose in purposes)
+    return "this token can only " + " and ".join(word for permission, word in _WORDS.items() if permission in purposes)
 
 
 class Entrance(Enum):
@@ -76,7 +76,7 @@ class Tokens:
     """The configured tokens, and the permissions of unauthenticated clients."""
 
     def __init__(self, config: AgentConfig) -> None:
-        self._known = [(token, purposes) for key, purposes in PURPOSES.items() for token in list_tokens(config, key)]
+        self._known = [(token, purposes) for key, purposes in PERMISSIONS.items() for token in list_tokens(config, key)]
         self.protected = Purpose.NONE
         """The combined permissions that the configured tokens grant."""
         for _token, purposes in self._known:
@@ -104,7 +104,7 @@ class Tokens:
         # `read_token` disables anonymous reads, and any token disables anonymous registration.
         return (Purpose.READ & ~protected) | (Purpose.NONE if protected else Purpose.REGISTER)
 
-    def find_purposes(self, given: str) -> Purpose:
+    def find_permissions(self, given: str) -> Purpose:
         """Return what a client's token permits. Tokens are compared in constant time."""
         found = Purpose.NONE
         for token, purposes in self._known:
@@ -122,7 +122,7 @@ class Tokens:
         if all(purposes is Purpose.ALL for _token, purposes in self._known):
             return text
         # The longest first, because one token can contain another.
-        for token in sorted((token for token, _purposes in self._known), key=len, reverse=True):
+        for token in sorted((token for token, _permissions in self._known), key=len, reverse=True):
             text = text.replace(token, "(secret)")
         return text
 
@@ -133,7 +133,7 @@ def read_token_files(config: AgentConfig, warn: Callable[[str], None]) -> AgentC
     Raise `SettingError` for a bad file or conflicting settings, such as a `read_token` equal to `rpc_auth`.
     """
     found = {}
-    for key in PURPOSES:
+    for key in PERMISSIONS:
         path = getattr(config, f"{key}_file")
         if path and getattr(config, key):
             raise SettingError(f"{key}_file", f"Both {key} and {key}_file are set; remove one")
@@ -147,12 +147,12 @@ def read_token_files(config: AgentConfig, warn: Callable[[str], None]) -> AgentC
     return config
 
 
-def find_kept_tokens(running: AgentConfig, read: AgentConfig) -> tuple[str, dict[str, Body]]:
+def find_removed_token(running: AgentConfig, read: AgentConfig) -> tuple[str, dict[str, Body]]:
     """Detect a reload that would remove a token and so leave a port unprotected, as when a file goes missing.
 
     `read` is the new configuration. Return the token's setting key and the fields that restore it, or `("", {})`.
     """
-    for key in PURPOSES:
+    for key in PERMISSIONS:
         if list_tokens(read, key):
             break
         if list_tokens(running, key):

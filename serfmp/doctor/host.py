@@ -13,7 +13,7 @@ import psutil
 
 from serfmp.agent.runtime_directory import socket_room
 from serfmp.agent.sockets import UDP_RECEIVE_BUFFER
-from serfmp.config.tokens import PURPOSES
+from serfmp.config.tokens import PERMISSIONS
 from serfmp.doctor.finding import Finding, Status
 from serfmp.doctor.handlers import diagnose_handlers
 from serfmp.doctor.orchestration import diagnose_state_dir
@@ -25,7 +25,7 @@ from serfmp.system.paths import advise_on_directory, containing_directory
 from serfmp.text.digests import short_digest
 from serfmp.text.plurals import counted
 
-_SECRET_FILES: Final = ("keyring_file", *(f"{key}_file" for key in PURPOSES))
+_SECRET_FILES: Final = ("keyring_file", *(f"{key}_file" for key in PERMISSIONS))
 
 
 def diagnose_host(settings: Mapping[str, Any] | None, stats: Mapping[str, str] | None = None) -> list[Finding]:

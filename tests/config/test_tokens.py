@@ -7,7 +7,7 @@ import pytest
 from serfmp.client.environment import choose_token
 from serfmp.config.build import build_config
 from serfmp.config.settings import AgentConfig
-from serfmp.config.tokens import Entrance, Tokens, find_kept_tokens, require_client_certificates
+from serfmp.config.tokens import Entrance, Tokens, find_removed_token, require_client_certificates
 from serfmp.errors import UserError
 from serfmp.model.rpc_types import Purpose
 
@@ -21,7 +21,7 @@ def test_agent_and_client_read_a_file_alike(tmp_path, encoding):
     (tmp_path / "t").write_bytes("\r\n sésame \r\n\r\nsecond".encode(encoding))
     tokens = Tokens(build(read_token_file=str(tmp_path / "t")))
     given = choose_token("", str(tmp_path / "t")), "second", ""
-    assert list(map(tokens.find_purposes, given)) == [Purpose.READ, Purpose.READ, Purpose.NONE]
+    assert list(map(tokens.find_permissions, given)) == [Purpose.READ, Purpose.READ, Purpose.NONE]
 
 
 @pytest.mark.parametrize(
@@ -66,12 +66,12 @@ def test_only_a_token_that_protects_reads_allows_an_address_for_other_hosts():
 )
 def test_a_reload_keeps_the_token_without_which_a_port_would_be_open(before, after, kept):
     running, read = (build(**{key: key for key in keys.split()}) for keys in (before, after))
-    assert find_kept_tokens(running, read)[0] == kept
+    assert find_removed_token(running, read)[0] == kept
 
 
 def test_a_token_in_two_settings_has_both_purposes():
     tokens = Tokens(build(read_token="both", register_token="both"))
-    assert tokens.find_purposes("both") == Purpose.READ | Purpose.REGISTER
+    assert tokens.find_permissions("both") == Purpose.READ | Purpose.REGISTER
 
 
 def test_a_token_that_contains_another_is_hidden_whole():

@@ -15,7 +15,7 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-from serfmp.config.tokens import Entrance, Tokens, describe_purposes
+from serfmp.config.tokens import Entrance, Tokens, describe_permissions
 from serfmp.discovery.http.answers import RequestError, split_query
 from serfmp.io.http_messages import HttpRequest
 from serfmp.model.rpc_types import Purpose
@@ -107,7 +107,7 @@ class Access:
             raise RequestError(401, f"Send the agent's {settings} as {ways}.")
         purposes = Purpose.NONE
         for token in given:
-            purposes |= self._tokens.find_purposes(token)
+            purposes |= self._tokens.find_permissions(token)
         if not purposes:
             # After a 401, a browser would forget the password that it has given a proxy.
             status = 403 if scheme.lower() == "basic" else 401
@@ -122,7 +122,7 @@ class Access:
 
 
 def _deny(purposes: Purpose, setting: str) -> RequestError:
-    return RequestError(403, f"Permission denied: {describe_purposes(purposes)}. Send the agent's {setting}.")
+    return RequestError(403, f"Permission denied: {describe_permissions(purposes)}. Send the agent's {setting}.")
 
 
 def _is_own_host(text: str) -> bool:
