@@ -101,7 +101,7 @@ class GossipChannel:
         self._packets = self._loop.add_socket(packets, self._receive, messages_per_iteration=FRAMES_PER_ITERATION)
         self._network = self._loop.add_socket(network)
         child.on_restart("gossip", self._replace_gossip)
-        core.gossip_lost(self._loop.clock())
+        core.gossip_disconnected(self._loop.clock())
 
     # --- output -------------------------------------------------------------------------------------------------------
 
@@ -262,7 +262,7 @@ class GossipChannel:
         self._settled = SettledMessages(self._core.ignores)
         self._fence_sent_at = None
         self._waiting.clear()
-        self._core.gossip_lost(self._loop.clock())
+        self._core.gossip_disconnected(self._loop.clock())
 
     def _wait_for_connection(self, generation: int) -> None:
         """Poll until the socket to the gossip process is writable, then notify the core."""
@@ -271,7 +271,7 @@ class GossipChannel:
         if int(self._network.socket.getsockopt(zmq.EVENTS)) & zmq.POLLOUT:
             self._is_connected = True
             self._sent_keys = None  # they may have gone into the connection to the previous process
-            self._core.gossip_found(self._loop.clock(), restarted=self._restarted)
+            self._core.gossip_connected(self._loop.clock(), restarted=self._restarted)
         else:
             self._loop.call_later(CONNECT_POLL, lambda: self._wait_for_connection(generation))
 

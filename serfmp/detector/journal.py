@@ -194,7 +194,7 @@ class SavedIntent(msgspec.Struct, frozen=True, array_like=True):
     time: float
 
 
-class Fate(IntEnum):
+class AbsenceReason(IntEnum):
     """Why a member is no longer in contact with the local node."""
 
     LOST = 0
@@ -203,12 +203,12 @@ class Fate(IntEnum):
     """The member belongs to a cluster that the local node has left."""
 
 
-class Place(msgspec.Struct, frozen=True, array_like=True):
+class LastSeen(msgspec.Struct, frozen=True, array_like=True):
     """Where a member was last seen, and when."""
 
     name: str
     endpoint: tuple[str, int]
-    fate: Fate
+    reason: AbsenceReason
     seen_at: float
 
 
@@ -245,7 +245,7 @@ class Recovered(msgspec.Struct):
     """Sequence number of the last event that each consumer has acknowledged."""
     answered: dict[RequestId, bool] = msgspec.field(default_factory=dict)
     """IDs of the requests that already sent a user event or query, so that a retry sends nothing."""
-    place: dict[str, Place] = msgspec.field(default_factory=dict)
+    place: dict[str, LastSeen] = msgspec.field(default_factory=dict)
     """The last known addresses of former members that this node still tries to reconnect to."""
     has_joined: bool = False
     has_met_peer: bool = False

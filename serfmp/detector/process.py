@@ -64,7 +64,7 @@ STALL: Final = 0.25
 FENCE_POLL: Final = 0.02
 """Maximum poll timeout in seconds while failure detection waits for the gossip process to forward pending input."""
 
-WATCHFUL_WAIT: Final = 0.25
+FAILURE_TIMER_WAIT: Final = 0.25
 """Maximum seconds to sleep while a failure detection timer is pending.
 
 Longer sleeps could hide a stall of this process, which must postpone those timers.
@@ -145,9 +145,9 @@ class Detector:
         if lateness > STALL:
             self._child.metrics.counters["serfmp.detector.stalls"] += 1
             core.stalled(now, lateness)
-        if core.blame_due(now):
+        if core.is_failure_timer_due(now):
             self._host.check_suspend(now)
-            if core.blame_due(now):
+            if core.is_failure_timer_due(now):
                 self._gossip.send_fence(now)
         deadline = core.next_deadline()
         if deadline is not None and deadline <= now:
@@ -161,9 +161,9 @@ class Detector:
         if deadline is None:
             return None
         now = self._loop.clock()
-        if deadline <= now and self._core.blame_due(now):
+        if deadline <= now and self._core.is_failure_timer_due(now):
             return now + FENCE_POLL
-        return min(deadline, now + WATCHFUL_WAIT) if self._core.may_blame else deadline
+        return min(deadline, now + FAILURE_TIMER_WAIT) if self._core.has_failure_timer else deadline
 
     def _report_state(self) -> None:
         self._gossip.acknowledge()

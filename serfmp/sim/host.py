@@ -58,7 +58,7 @@ STALL: Final = 0.25
 """Seconds of event loop lag that count as a stall, as in the real detector process."""
 IDLE_WAIT: Final = 1.0
 """Longest sleep of the detector's event loop, in seconds. Any delay beyond it counts as lag."""
-WATCHFUL_WAIT: Final = 0.25
+FAILURE_TIMER_WAIT: Final = 0.25
 """Longest event loop sleep, in seconds, while a pending timer could mark a member as suspect or failed."""
 DISK_DELAY: Final = 0.02
 """Seconds to write and sync a file."""
@@ -134,7 +134,7 @@ class SimulatedHost:
         self.generation += 1
         self.silent = False
         self.core = self._create_core(Random(f"{self.cluster.seed} {self.endpoint} {self.life} {self.generation}"))
-        self.core.gossip_lost(self.now)
+        self.core.gossip_disconnected(self.now)
         self._connect_after(START)
         for consumer in CONSUMERS:
             for event in self.core.outbox(self.delivered[consumer]):
@@ -203,7 +203,7 @@ class SimulatedHost:
         now = self.now
         if not self.paused:
             deadline = self.core.next_deadline()
-            longest = now + (WATCHFUL_WAIT if self.core.may_blame else IDLE_WAIT)
+            longest = now + (FAILURE_TIMER_WAIT if self.core.has_failure_timer else IDLE_WAIT)
             self._planned_wake = min(longest, max(now, deadline)) if deadline is not None else longest
         self.paused = True
         self.disturbed = math.inf
@@ -231,7 +231,7 @@ class SimulatedHost:
         self.packets.clear()
         self.streams.clear()
         self._connect_after(seconds)
-        self.handle_input(lambda core: core.gossip_lost(self.now), self.core)
+        self.handle_input(lambda core: core.gossip_disconnected(self.now), self.core)
 
     def _connect_after(self, seconds: float) -> None:
         self.connected = False
@@ -248,7 +248,7 @@ class SimulatedHost:
         for effect in waiting:
             self.cluster.perform(self, effect)
         restarted = self._gossip_replaced
-        self.handle_input(lambda core: core.gossip_found(self.now, restarted=restarted), self.core)
+        self.handle_input(lambda core: core.gossip_connected(self.now, restarted=restarted), self.core)
         buffered, self._buffered = self._buffered, []
         for action, recipient in buffered:
             self.receive(action, recipient)
@@ -320,7 +320,7 @@ class SimulatedHost:
         core, now = self.core, self.now
         if core is None or self.paused or self.suspended:
             return
-        if not self._fence_sent and core.blame_due(now):
+        if not self._fence_sent and core.is_failure_timer_due(now):
             self._fence_sent = True
             self._clock.after(FENCE, lambda: self.receive(lambda _: self._handle_fence(now), core))
         core.advance(now, self._fenced_until)

@@ -143,8 +143,8 @@ class LeanHost(SimulatedHost):
             journal.plain["registration"] = {one.definition.id: one for one in self.cluster.registrations}
         parts = self.cluster.find_parts(self.config)
         core = ObservableCore(self.config, rng, begun, recovered=journal, wall_clock=lambda: self.now, parts=parts)
-        core.gossip_lost(begun)
-        core.advance(planned, blame_until=0.0)
+        core.gossip_disconnected(begun)
+        core.advance(planned, input_handled_until=0.0)
         return core
 
     def end_iteration(self) -> None:

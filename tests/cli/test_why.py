@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from serfmp.client import Client, Evidence, History
-from serfmp.detector.swim.evidence import Sign
+from serfmp.detector.swim.evidence import EvidenceKind
 from serfmp.text.observations import cause, sentence
 from tests.harness import Agent, Launcher, eventually
 from tests.harness.commands import SERFMP, run_command
@@ -110,8 +110,8 @@ def test_an_unknown_node_is_an_error(launch: Launcher) -> None:
     assert why(launch.serfmp("one"), "unknown", code=1).startswith("unknown is unknown to this agent.\n")
 
 
-@pytest.mark.parametrize("finding", list(Sign))
-def test_every_observation_has_a_sentence(finding: Sign) -> None:
+@pytest.mark.parametrize("finding", list(EvidenceKind))
+def test_every_observation_has_a_sentence(finding: EvidenceKind) -> None:
     entry = Evidence(1.5, finding.value, "other", "127.0.0.2:7946", 1, 0.5, {})
     text = sentence(entry)
     assert text.endswith("(health score 1, this agent was running 0.5 s behind)")

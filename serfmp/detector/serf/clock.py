@@ -68,11 +68,11 @@ class LamportClock:
         return issued
 
     def witness(self, ltime: int) -> None:
-        """Advance the clock beyond `ltime`. Call `believes` first if the time could be forged."""
+        """Advance the clock beyond `ltime`. Call `is_plausible` first if the time could be forged."""
         if ltime >= self.time:
             self.time = min(ltime + 1, LTIME_MAX)
 
-    def believes(self, ltime: int) -> bool:
+    def is_plausible(self, ltime: int) -> bool:
         """Return whether a Lamport time received from another node is plausible."""
         return ltime <= max(self.time, HALF) + STEP
 
@@ -133,7 +133,7 @@ class MessageRing(Generic[Message]):
         now = self.clock.time
         if ltime < now - len(self._slots):
             context.count(f"serfmp.{self._kind}.old")
-            if not context.is_repeated(f"old {self._kind}"):
+            if not context.is_rate_limited(f"old {self._kind}"):
                 text = f"received old {self._kind} {name} from time {ltime} (current: {now})"
                 context.log("WARN", "serf", text)
             return False
@@ -197,7 +197,7 @@ class MessageRing(Generic[Message]):
             self._clear(slot)
             self.raise_minimum(slot.ltime + 1)
         self._context.count(f"serfmp.{self._kind}.forgotten")
-        if not self._context.is_repeated(f"large {self._kind} ring", RING_LOG_INTERVAL):
+        if not self._context.is_rate_limited(f"large {self._kind} ring", RING_LOG_INTERVAL):
             what = "User events" if self._kind == "event" else "Queries"
             text = (
                 f"{what} have filled their {RING_BYTES >> 20} MiB buffer: dropping late arrivals older than Lamport "

@@ -81,7 +81,7 @@ class _Change(msgspec.Struct, frozen=True):
     respond: Respond
 
 
-class KeyRing:
+class LocalKeys:
     """The local keyring, and the responses to queries about it."""
 
     def __init__(self, context: Context, received: ReceivedQueries, saved: tuple[bytes, ...] | None) -> None:
@@ -256,7 +256,7 @@ class _Round(msgspec.Struct):
 class KeyManager:
     """Changes and lists the keys of all nodes."""
 
-    def __init__(self, context: Context, members: Members, sent_queries: SentQueries, ring: KeyRing) -> None:
+    def __init__(self, context: Context, members: Members, sent_queries: SentQueries, ring: LocalKeys) -> None:
         self._context = context
         self._ring = ring
         self._members = members

@@ -121,7 +121,7 @@ class Coalescing:
         self._logged: dict[str, float] = {}
         """When discarded payloads were last logged, by event name.
 
-        `Context.is_repeated` is unsuitable for this rate limit, because it forgets all keys when it is full.
+        `Context.is_rate_limited` is unsuitable for this rate limit, because it forgets all keys when it is full.
         """
         self._members_window = _Window(context, self._publish_members)
         self._events_window = _Window(context, self._publish_events)

@@ -246,7 +246,7 @@ class Coordinates:
             other = decode_ack_payload(payload)
         except RemoteError as fault:
             context.count("serf.coordinate.rejected")
-            if not context.is_repeated("bad coordinate"):
+            if not context.is_rate_limited("bad coordinate"):
                 context.log("ERR", "serf", f"Failed to decode coordinate from ping: {fault}")
             return
         before = self._client.coordinate

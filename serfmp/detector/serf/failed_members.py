@@ -114,7 +114,7 @@ class FailedMembers:
         context, row = self._context, self._serf.members.get(accuser)
         if row is None or row.status is not MemberStatus.FAILED or self._serf.lifecycle is not Lifecycle.ALIVE:
             return
-        if not context.is_repeated("failed accuser", context.profile.probe_interval / 2):
+        if not context.is_rate_limited("failed accuser", context.profile.probe_interval / 2):
             if self._ping is not None:
                 context.forget_ping(self._ping)
             self._ping = context.create_ping(accuser, lambda *_: self._exchange(row))

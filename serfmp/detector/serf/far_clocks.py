@@ -59,7 +59,7 @@ class FarClocks:
         if ltime <= clock.time + NEAR:
             return True
         is_safe = self._context.config.trusts_peers or (spreads and self._gossip.fits(encode(User(payload))))
-        if is_safe and clock.believes(ltime):
+        if is_safe and clock.is_plausible(ltime):
             return True
         self._refuse(clock, ltime, self._context.source)
         return False
@@ -101,7 +101,7 @@ class FarClocks:
 
     def _refuse(self, clock: LamportClock, ltime: int, source: Endpoint | None) -> None:
         self._context.count("serfmp.refused.ltime")
-        if not self._context.is_repeated("far Lamport time", FAR_TIMES_INTERVAL):
+        if not self._context.is_rate_limited("far Lamport time", FAR_TIMES_INTERVAL):
             sender = "another node" if source is None else f"{source[0]}:{source[1]}"
             text = (
                 f"Ignored Lamport time {ltime} from {sender}: it is too far ahead of this node's clock ({clock.time})"
@@ -109,4 +109,4 @@ class FarClocks:
             self._context.log("WARN", "serf", text)
 
     def _is_too_soon(self, purpose: str) -> bool:
-        return self._context.is_repeated(purpose, CLOCKS_INTERVAL * interval_factor(self._count_members()))
+        return self._context.is_rate_limited(purpose, CLOCKS_INTERVAL * interval_factor(self._count_members()))

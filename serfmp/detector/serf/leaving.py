@@ -31,7 +31,7 @@ SPREAD_PERIODS: Final = 5
 
 Five intervals are enough to reach 1000 nodes.
 """
-HANDED_AT_LEAST: Final = 3
+MIN_DIRECT_NOTICES: Final = 3
 """Minimum number of members that a leaving node notifies directly, in addition to gossip.
 
 If gossip's retransmit limit is higher, that many members are notified.
@@ -102,7 +102,7 @@ class Leaving:
         if not self._context.departures.eager_gossip:
             return
         own = self._context.config.node
-        wanted = max(HANDED_AT_LEAST, self._swim.gossip.membership.transmit_limit)
+        wanted = max(MIN_DIRECT_NOTICES, self._swim.gossip.membership.transmit_limit)
         for row in self._swim.table.choose(wanted, lambda row: not row.gone and row.name != own):
             self._context.send(row.endpoint, message)
 

@@ -34,8 +34,8 @@ from serfmp.model.members import Member, MemberStatus
 from serfmp.wire.address import to_text
 from serfmp.wire.tags import decode_tags
 
-FORGOTTEN_PART: Final = 128
-"""A full member table evicts about `node_limit / FORGOTTEN_PART` failed or departed members at a time.
+EVICTION_DIVISOR: Final = 128
+"""A full member table evicts about `node_limit / EVICTION_DIVISOR` failed or departed members at a time.
 
 Evictions are batched because searching the table for candidates takes milliseconds.
 """
@@ -375,7 +375,7 @@ class Members:
     def _make_room(self) -> None:
         """Evict a batch of failed or departed members, oldest first, preferring those that never answered a ping."""
         gone = [row for row in self._rows.values() if not row.is_there]
-        count = self._context.config.node_limit // FORGOTTEN_PART + 1
+        count = self._context.config.node_limit // EVICTION_DIVISOR + 1
         for row in nsmallest(count, gone, key=lambda row: (row.answered, row.left_at)):
             self._context.count("serfmp.member.evicted")
             self.reap(row)

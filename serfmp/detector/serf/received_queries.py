@@ -138,7 +138,7 @@ class ReceivedQueries:
             until = min(deadline, context.now + self.default_timeout()) if query.flags & OUTCOMES else deadline
             self.broadcast((query.ltime, query.id), encoded, until)
         wanted, fault = self._filters.match(query.filters, self._members.own_tags())
-        if fault and not context.is_repeated("bad filter"):
+        if fault and not context.is_rate_limited("bad filter"):
             context.log("WARN", "serf", f"query '{query.name}' from {query.source_node}: {fault}")
         if wanted:
             self._deliver(query, deadline)
@@ -207,7 +207,7 @@ class ReceivedQueries:
             handler(query, lambda payload: self.respond(query.ltime, query.id, payload))
             return
         self._context.count("serfmp.query.unhandled")
-        if not self._context.is_repeated("unhandled query"):
+        if not self._context.is_rate_limited("unhandled query"):
             self._context.log("WARN", "serf", f"Unhandled internal query '{query.name}'")
 
     def open(self, query: OpenQuery) -> None:
@@ -270,7 +270,7 @@ class ReceivedQueries:
     def _send_long(self, query: OpenQuery, response: QueryResponse) -> None:
         def ended(error: str) -> None:
             self._context.count("serfmp.query.long_failed" if error else "serfmp.query.long_responses")
-            if error and not self._context.is_repeated("long response"):
+            if error and not self._context.is_rate_limited("long response"):
                 self._context.log("WARN", "serf", f"Failed to send a long response to {query.source_node}: {error}")
             if error and query.outcome_of is not None:
                 self._send_report(query, FAILURES, encode_report(Code.UNDELIVERED))

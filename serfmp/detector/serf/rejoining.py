@@ -53,7 +53,7 @@ class Rejoining:
 
         def done(error: str) -> None:
             self._running -= 1
-            if not error and self._serf.members.is_there(name) and not context.is_repeated("re-joined"):
+            if not error and self._serf.members.is_there(name) and not context.is_rate_limited("re-joined"):
                 context.log("INFO", "serf", f"Re-joined to previously known node: {name}: {address}")
             self._continue()
 

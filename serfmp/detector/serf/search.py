@@ -12,9 +12,9 @@ The search runs on two schedules:
 * Every `reconnect_interval`, one failed member is contacted, as in Serf. Every `heal_interval`, the node contacts one
   member already dropped from the member list, because the sides of a long partition forget each other.
 
-Each attempt uses TCP, because a UDP ack may carry another cluster's gossip. In a round, an attempt begins with a
-*knock*, a ping with a short timeout, so that an address that drops packets is retried soon. Unless the peer is a seed,
-its state is then read without sending ours, to check that it belongs to this cluster.
+Each attempt uses TCP, because a UDP ack may carry another cluster's gossip. In a round, an attempt begins with a ping
+that has a short timeout, so that an address that drops packets is retried soon. Unless the peer is a seed, its state
+is then read without sending ours, to check that it belongs to this cluster.
 
 A lone node also exchanges state with any member that pings it, since that member has not noticed the node's restart.
 """
@@ -28,7 +28,7 @@ from typing import Annotated, Final
 from serfmp.bound import Bound
 from serfmp.detector import plain
 from serfmp.detector.effects import Endpoint
-from serfmp.detector.journal import Fate, Place, Recovered, SerfMember
+from serfmp.detector.journal import AbsenceReason, LastSeen, Recovered, SerfMember
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.serf.seeds import Seeds
 from serfmp.detector.swim.context import Context, Ticker
@@ -61,7 +61,7 @@ LONG_PAUSE: Final = 10.0
 Attempts are randomly skipped, so several must fit into `NEW_TIME`, after which a reinstalled seed host assumes that it
 is alone.
 """
-KNOCK_PERIODS: Final = 2
+TCP_PING_PERIODS: Final = 2
 """Timeout, in probe periods, of the TCP ping that precedes a reconnect.
 
 The timeout allows for one lost SYN, which Linux resends after 1 s. The next resend would come only after 3 s.
@@ -72,7 +72,7 @@ SEARCHERS: Final = 3
 """Average number of members that take part in each search for missing peers."""
 VISITED_PER_ROUND: Final = 4
 """Maximum number of missing members contacted per search round. Each seed's addresses have the same limit."""
-PLACES_LIMIT: Final[Annotated[int, Bound("the oldest is forgotten", "serfmp.seeds.forgotten")]] = 64
+LAST_SEEN_LIMIT: Final[Annotated[int, Bound("the oldest is forgotten", "serfmp.seeds.forgotten")]] = 64
 """Maximum number of failed members that the agent keeps trying to reach after dropping them from the member list."""
 
 
@@ -85,7 +85,7 @@ class Search:
         self._swim = swim
         self._serf = serf
         self.seeds = Seeds(context, serf)
-        self._places = saved.place
+        self._last_seen = saved.place
         """The last known addresses of nodes that are missing from the member table but still worth contacting."""
         self._aliases: set[Endpoint] = set()
         """Seed endpoints that reach the local node or a member under an address other than its advertised one."""
@@ -103,17 +103,17 @@ class Search:
         Ticker(context, config.reconnect_interval, self._try_failed)
         Ticker(context, config.heal_interval, self._try_unlisted)
         if config.departures.long_rejoin:
-            self._add_places(snapshot.alive, Fate.LOST)
+            self._add_from_snapshot(snapshot.alive, AbsenceReason.LOST)
         if context.departures.search:
-            if config.seeds and not self._places:  # a node without seeds wants no cluster after its leave
-                self._add_places(snapshot.former, Fate.FORMER)
+            if config.seeds and not self._last_seen:  # a node without seeds wants no cluster after its leave
+                self._add_from_snapshot(snapshot.former, AbsenceReason.FORMER)
             serf.members.on_gone.append(self._note_gone)
             swim.responder.pinged_by = self._handle_ping
             self._plan()
 
-    # --- places -------------------------------------------------------------------------------------------------------
+    # --- last known addresses -----------------------------------------------------------------------------------------
 
-    def _add_places(self, addresses: Mapping[str, str], fate: Fate) -> None:
+    def _add_from_snapshot(self, addresses: Mapping[str, str], reason: AbsenceReason) -> None:
         """Remember the addresses from the snapshot file for later reconnect attempts.
 
         Invalid addresses are skipped silently, because `Rejoining` logs them.
@@ -125,13 +125,13 @@ class Search:
             except UserError:
                 continue
             if literal and name != config.node:
-                self._set_place(name, Place(name, (host, port), fate, self._context.now))
+                self._set_last_seen(name, LastSeen(name, (host, port), reason, self._context.now))
 
-    def _set_place(self, name: str, place: Place | None) -> None:
-        if self._places.pop(name, None) or place:
-            self._context.changes["place", name] = None if place is None else plain.to_plain(place)
-        if place is not None:
-            self._places[name] = place
+    def _set_last_seen(self, name: str, seen: LastSeen | None) -> None:
+        if self._last_seen.pop(name, None) or seen:
+            self._context.changes["place", name] = None if seen is None else plain.to_plain(seen)
+        if seen is not None:
+            self._last_seen[name] = seen
 
     def _forget(self, name: str) -> None:
         """Forget a member's last known address.
@@ -139,47 +139,47 @@ class Search:
         A node that is missing from the member table is also removed from the snapshot, so that the agent does not try
         to reconnect after a restart.
         """
-        if name in self._places and self._serf.members.get(name) is None:
+        if name in self._last_seen and self._serf.members.get(name) is None:
             self._context.changes["member", name] = None
-        self._set_place(name, None)
+        self._set_last_seen(name, None)
 
     def _note_removal(self, row: SerfMember) -> None:
         """Remember a failed member's address when removing it, in order to reconnect later.
 
-        Once `PLACES_LIMIT` is reached, members that never answered a ping are skipped: they may be forged.
+        Once `LAST_SEEN_LIMIT` is reached, members that never answered a ping are skipped: they may be forged.
         """
-        self._set_place(row.name, None)
-        is_full = len(self._places) >= PLACES_LIMIT
+        self._set_last_seen(row.name, None)
+        is_full = len(self._last_seen) >= LAST_SEEN_LIMIT
         if row.status is MemberStatus.FAILED and (row.answered or not is_full):
             if is_full:
-                self._forget(next(iter(self._places)))
+                self._forget(next(iter(self._last_seen)))
                 self._context.count("serfmp.seeds.forgotten")
-            self._set_place(row.name, _place(row))
+            self._set_last_seen(row.name, _to_last_seen(row))
 
-    def _find_unlisted(self) -> list[Place]:
+    def _find_unlisted(self) -> list[LastSeen]:
         """Return the last known addresses of nodes missing from the member table, discarding outdated entries."""
         members, oldest = self._serf.members, self._context.now - SEARCH_PERIOD
-        for name, place in list(self._places.items()):
-            is_old = place.seen_at < oldest
+        for name, seen in list(self._last_seen.items()):
+            is_old = seen.seen_at < oldest
             if is_old and members.others_alive():  # a lone agent may be partitioned, and needs its snapshot to return
                 self._forget(name)
             elif is_old or members.get(name) is not None:
-                self._set_place(name, None)
-        return list(self._places.values())
+                self._set_last_seen(name, None)
+        return list(self._last_seen.values())
 
     def find_lost(self) -> list[str]:
         """Return the names of unreachable nodes that never announced a leave and are missing from the member table."""
-        return [place.name for place in self._find_unlisted() if place.fate is Fate.LOST]
+        return [seen.name for seen in self._find_unlisted() if seen.reason is AbsenceReason.LOST]
 
     def _find_present(self) -> set[Endpoint]:
         """Return all known addresses of the local node and of live members."""
         own = to_text(self._context.config.address), self._context.config.port
         return {own, *self._aliases, *(_endpoint(row) for row in self._serf.members if row.is_there)}
 
-    def _find_known(self) -> dict[Endpoint, Place]:
+    def _find_known(self) -> dict[Endpoint, LastSeen]:
         """Return the last known member at each address, preferring a live one, then the most recently departed."""
         rows = sorted(self._serf.members, key=lambda row: (row.is_there, row.left_at))
-        return {place.endpoint: place for place in (*self._find_unlisted(), *map(_place, rows))}
+        return {seen.endpoint: seen for seen in (*self._find_unlisted(), *map(_to_last_seen, rows))}
 
     # --- the slow pace ------------------------------------------------------------------------------------------------
 
@@ -202,11 +202,13 @@ class Search:
 
     def _try_unlisted(self) -> None:
         present = self._find_present()
-        lost = [place for place in self._find_unlisted() if place.fate is Fate.LOST and place.endpoint not in present]
+        lost = [
+            seen for seen in self._find_unlisted() if seen.reason is AbsenceReason.LOST and seen.endpoint not in present
+        ]
         if lost and self._serf.lifecycle is Lifecycle.ALIVE:
             self._context.count("serfmp.seeds.tried")
-            place = self._context.rng.choice(lost)
-            self._exchange(place.endpoint, name=place.name)
+            seen = self._context.rng.choice(lost)
+            self._exchange(seen.endpoint, name=seen.name)
 
     # --- rounds -------------------------------------------------------------------------------------------------------
 
@@ -234,10 +236,10 @@ class Search:
             return
         present = self._find_present()
         seeds = [seed for seed, ends in self.seeds.endpoints.items() if is_alone or not ends or set(ends) - present]
-        places = self._find_unlisted() if is_alone or lasted < EAGER_PERIODS * context.profile.probe_interval else []
+        absent = self._find_unlisted() if is_alone or lasted < EAGER_PERIODS * context.profile.probe_interval else []
         if is_alone:
-            places += [_place(row) for row in members if not row.is_there]
-        others = dict.fromkeys(place.endpoint for place in places if place.endpoint not in present)
+            absent += [_to_last_seen(row) for row in members if not row.is_there]
+        others = dict.fromkeys(seen.endpoint for seen in absent if seen.endpoint not in present)
         if not seeds and not others:
             return
         self._plan()
@@ -267,14 +269,14 @@ class Search:
     def _visit_some(self, endpoints: Iterable[Endpoint], seed: str) -> None:
         idle = [endpoint for endpoint in endpoints if endpoint not in self._busy]
         for endpoint in self._context.rng.sample(idle, min(len(idle), VISITED_PER_ROUND)):
-            self._knock(endpoint, seed)
+            self._ping_then_join(endpoint, seed)
 
-    def _knock(self, endpoint: Endpoint, seed: str) -> None:
+    def _ping_then_join(self, endpoint: Endpoint, seed: str) -> None:
         context = self._context
         ping = context.create_ping("")  # any agent answers it, and none logs a warning
         context.forget_ping(ping)
 
-        def knocked(error: str, _fault: StreamFault) -> None:
+        def on_ping_result(error: str, _fault: StreamFault) -> None:
             # Do not duplicate a join that awaits a busy seed. But if the seed dropped packets, that join may wait long.
             is_joining = self._swim.joiner.is_contacting(endpoint) and endpoint not in self._silent
             if error and seed:
@@ -291,7 +293,7 @@ class Search:
 
         self._busy.add(endpoint)
         context.count("serfmp.search.visits")
-        context.ping_by_stream(ping, endpoint, KNOCK_PERIODS * context.profile.probe_interval, knocked)
+        context.ping_by_stream(ping, endpoint, TCP_PING_PERIODS * context.profile.probe_interval, on_ping_result)
 
     def _end_visit(self, endpoint: Endpoint, seed: str, error: str) -> None:
         self._busy.discard(endpoint)
@@ -304,10 +306,10 @@ class Search:
         try:
             while reader.remaining:
                 for entry in reader.take(SLICE):
-                    place = to_text(entry.alive.address), entry.alive.port
-                    listed.add(place)
+                    address = to_text(entry.alive.address), entry.alive.port
+                    listed.add(address)
                     if entry.state < NodeState.DEAD:
-                        alive[place] = entry.alive.node
+                        alive[address] = entry.alive.node
                 yield SLICE
             state = yield from read_push_pull_state(reader.user_state)
         except RemoteError:
@@ -328,11 +330,11 @@ class Search:
         if not their_seeds.isdisjoint(map(shared_form, self.seeds.endpoints)):
             return True
         known = self._find_known()
-        former = {end for end, place in known.items() if place.fate is Fate.FORMER}
+        former = {end for end, seen in known.items() if seen.reason is AbsenceReason.FORMER}
         if former.isdisjoint(self.seeds.all_endpoints()):  # the local node was moved to another cluster after its leave
-            known = {end: place for end, place in known.items() if end not in former}
+            known = {end: seen for end, seen in known.items() if end not in former}
         shared = [known[end] for end, name in alive.items() if end in known and known[end].name == name]
-        if len(shared) > 1 or any(place.fate is not Fate.LEFT for place in shared):
+        if len(shared) > 1 or any(seen.reason is not AbsenceReason.LEFT for seen in shared):
             return True
         return bool(shared) and any(join_host_port(*end) in their_seeds for end in known if end != endpoint)
 
@@ -341,7 +343,7 @@ class Search:
         if serf.lifecycle is not Lifecycle.ALIVE:
             return
         known = self._find_known().get(endpoint)
-        if not serf.members.others_alive() and known is not None and known.fate is not Fate.LOST:
+        if not serf.members.others_alive() and known is not None and known.reason is not AbsenceReason.LOST:
             serf.event_sync.withhold()
         alive_before = serf.members.counts[MemberStatus.ALIVE]
 
@@ -369,7 +371,7 @@ class Search:
             return
         # Without a key, any host can name another one as the source of its ping.
         is_credible = context.config.trusts_peers or context.sender == endpoint
-        if is_credible and not context.is_repeated("pinged while alone", period):
+        if is_credible and not context.is_rate_limited("pinged while alone", period):
             self._rejoin_through(name, endpoint)
 
     def _rejoin_through(self, name: str, endpoint: Endpoint) -> None:
@@ -401,5 +403,10 @@ def _endpoint(row: SerfMember) -> Endpoint:
     return to_text(row.address), row.port
 
 
-def _place(row: SerfMember) -> Place:
-    return Place(row.name, _endpoint(row), Fate.LEFT if row.status is MemberStatus.LEFT else Fate.LOST, row.left_at)
+def _to_last_seen(row: SerfMember) -> LastSeen:
+    return LastSeen(
+        row.name,
+        _endpoint(row),
+        AbsenceReason.LEFT if row.status is MemberStatus.LEFT else AbsenceReason.LOST,
+        row.left_at,
+    )

@@ -86,7 +86,9 @@ class Seeds:
             else:
                 self.set_lookup_error(seed, tried[0].error)
             reached = {attempt.endpoint for attempt in tried if attempt.endpoint is not None and not attempt.error}
-            if errors := [attempt.error for attempt in tried if attempt.error and not _is_twin(attempt, reached)]:
+            if errors := [
+                attempt.error for attempt in tried if attempt.error and not _is_loopback_duplicate(attempt, reached)
+            ]:
                 self.set_error(seed, errors[0])
             else:
                 self._errors.pop(seed, None)
@@ -95,7 +97,7 @@ class Seeds:
             self._serf.mark_joined()
 
 
-def _is_twin(attempt: Attempt, reached: set[Endpoint]) -> bool:
+def _is_loopback_duplicate(attempt: Attempt, reached: set[Endpoint]) -> bool:
     """Return whether a join attempt went to `::1` on a port that was already reached at `127.0.0.1`."""
     endpoint = attempt.endpoint
     return endpoint is not None and endpoint[0] == "::1" and ("127.0.0.1", endpoint[1]) in reached

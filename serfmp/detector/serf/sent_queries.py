@@ -245,7 +245,7 @@ class SentQueries:
     def _log_unexpected(self, response: QueryResponse) -> None:
         context = self._context
         context.count("serfmp.query.unasked")
-        if context.is_repeated("unasked response"):
+        if context.is_rate_limited("unasked response"):
             return
         other = next((query_id for ltime, query_id in self._running if ltime == response.ltime), None)
         if other is None:

@@ -87,7 +87,7 @@ class Admission:
             self._room -= 1
             return True
         self._context.count("serfmp.node.refused")
-        if not self._context.is_repeated("member table full", 60.0):
+        if not self._context.is_rate_limited("member table full", 60.0):
             text = f"The member table is full ({size} nodes): new nodes are rejected until they answer a ping"
             self._context.log("WARN", "memberlist", text)
         self._ping_newcomer(alive, self._reported)
@@ -137,7 +137,7 @@ class Admission:
     def _accept(self, alive: Alive) -> None:
         """Admit an unknown node after it answered a ping."""
         if self._table.get(alive.node) is None and not self._make_room():
-            if not self._context.is_repeated("node limit", 60.0):
+            if not self._context.is_rate_limited("node limit", 60.0):
                 text = f"Ignoring {alive.node}: the member table is full ({len(self._table)} responsive nodes)"
                 self._context.log("WARN", "memberlist", text)
             return

@@ -17,7 +17,7 @@ import msgspec
 from serfmp.bound import Bound
 from serfmp.detector.effects import Count, Effect, Endpoint, Gauge, Log, OpenStream, SendPacket, ToMonitors
 from serfmp.detector.journal import Changes
-from serfmp.detector.swim.evidence import Histories, Sign
+from serfmp.detector.swim.evidence import EvidenceKind, Histories
 from serfmp.detector.swim.node_table import NodeRow, NodeTable
 from serfmp.detector.swim.timers import CoreTimer, Timers
 from serfmp.errors import RemoteError
@@ -269,9 +269,12 @@ class Context:
 
         return self.open_stream(destination, ping.message, timeout, answered)
 
-    def after(self, seconds: float, callback: Callable[[], None], blames: bool = False) -> CoreTimer:
-        """Call `callback` after `seconds`. Set `blames` for failure detection timeouts, which wait for unread acks."""
-        return self.timers.at(self.now + seconds, callback, blames)
+    def after(self, seconds: float, callback: Callable[[], None], is_failure_timer: bool = False) -> CoreTimer:
+        """Call `callback` after `seconds`.
+
+        Set `is_failure_timer` for failure detection timeouts, which wait for unread acks.
+        """
+        return self.timers.at(self.now + seconds, callback, is_failure_timer)
 
     def log(self, level: str, component: str, text: str) -> None:
         """Write a log line."""
@@ -299,14 +302,14 @@ class Context:
             row.answered = True
             self.mark_changed(row.name)
 
-    def note(self, node: str, finding: Sign, by: str = "", **facts: Plain) -> None:
+    def note(self, node: str, finding: EvidenceKind, by: str = "", **facts: Plain) -> None:
         """Add evidence about a node, reported by another node or, by default, by the local one."""
         by = by or self.config.node
         self.histories.note(self.now, self.wall_time(), node, finding, by, self.source, **facts)
         body: dict[str, Plain] = {"node": node, "by": by, "source": self.source, "facts": facts}
         self.effects.append(ToMonitors(f"suspicion.{finding.value}", body))
 
-    def is_repeated(self, key: str, interval: float = LOG_LIMIT_INTERVAL) -> bool:
+    def is_rate_limited(self, key: str, interval: float = LOG_LIMIT_INTERVAL) -> bool:
         """Rate-limit an action by `key`: return False at most once per `interval` seconds, and True otherwise."""
         until = self._repeated_until.get(key)
         if until is not None and self.now < until:

@@ -31,7 +31,7 @@ LATE_FOR: Final = 10.0
 """Observations recorded within this many seconds of a local process stall mention the stall."""
 
 
-class Sign(StrEnum):
+class EvidenceKind(StrEnum):
     """The kinds of observation about a node that `serfmp why` explains. Details are stored in `Evidence.facts`."""
 
     PROBE_TIMED_OUT = "probe-timed-out"
@@ -110,7 +110,7 @@ class Evidence(msgspec.Struct, frozen=True):
     """
 
     at: float
-    finding: Sign
+    finding: EvidenceKind
     by: str
     source: Endpoint | None
     score: int
@@ -137,7 +137,7 @@ class Histories:
         now: float,
         at: float,
         node: str,
-        finding: Sign,
+        finding: EvidenceKind,
         by: str,
         source: Endpoint | None = None,
         **facts: Plain,

@@ -146,7 +146,7 @@ class Gossip:
         """
         if len(message) > self.message_limit:
             self._context.count(f"serfmp.queue.oversize.{queue.name}")
-            if not self._context.is_repeated(f"oversize {queue.name}"):
+            if not self._context.is_rate_limited(f"oversize {queue.name}"):
                 result = "it runs only on this node" if queue.name == "Query" else "it will spread by push/pull only"
                 text = f"A {len(message)}-byte message is too large for a gossip packet: {result}"
                 self._context.log("WARN", "serf", text)
@@ -158,7 +158,7 @@ class Gossip:
         self._lone_update = None
         if dropped:
             self._context.count(f"serfmp.queue.dropped.{queue.name}", dropped)
-            if not self._context.is_repeated(f"dropped {queue.name}"):
+            if not self._context.is_rate_limited(f"dropped {queue.name}"):
                 text = f"{queue.name} queue is full ({queue.depth_limit}), dropping messages!"
                 self._context.log("WARN", "serf", text)
         if self._flush_timer is NO_TIMER:
@@ -177,7 +177,7 @@ class Gossip:
 
     def _is_in_burst(self) -> bool:
         """Return whether a membership message already bypassed the gossip timer in the last gossip interval."""
-        return self._context.is_repeated("prompt membership", self._context.profile.gossip_interval)
+        return self._context.is_rate_limited("prompt membership", self._context.profile.gossip_interval)
 
     def broadcast(
         self, message: bytes, name: str, finished: Callable[[], None] | None = None, urgent: bool = False
@@ -417,7 +417,7 @@ class Gossip:
         if self._budget.has_left(context.now):
             return False
         context.count("serfmp.gossip.budget")
-        if not context.is_repeated("gossip budget", BUDGET_WARNING_INTERVAL):
+        if not context.is_rate_limited("gossip budget", BUDGET_WARNING_INTERVAL):
             text = (
                 f"Gossip reached its bandwidth limit of {context.config.gossip_budget} bytes/s: "
                 "queued messages will be delayed"

@@ -148,9 +148,9 @@ class Joiner:
         if step.endpoint is None:
             self.find_endpoints(step.address, found)
         else:
-            self._doubts(step, step.endpoint, end)
+            self._contact(step, step.endpoint, end)
 
-    def _doubts(self, step: Attempt, endpoint: Endpoint, end: Callable[[str], None]) -> None:
+    def _contact(self, step: Attempt, endpoint: Endpoint, end: Callable[[str], None]) -> None:
         """Push/pull with `endpoint` for a join attempt. Call `end` with an error message, or "" on success."""
         context = self._context
         host, port = endpoint

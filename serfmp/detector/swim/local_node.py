@@ -81,7 +81,7 @@ class Isolation:
         self._context = context
         self._silent: set[str] = set()
         """Up to `ISOLATED_AFTER` members that failed a probe since any member last answered."""
-        self._called_at = -math.inf
+        self._unheard_at = -math.inf
         self.answered_at = -math.inf
         """When a member last answered a probe, with an ack or a nack."""
         self._sample = deque([True] * SAMPLE_SIZE, SAMPLE_SIZE)
@@ -104,17 +104,17 @@ class Isolation:
         if not self.active and len(self._context.table) > ISOLATED_AFTER + 1 and self._context.departures.isolation:
             self._silent.add(name)
 
-    def add_call(self) -> None:
+    def note_unheard(self) -> None:
         """Record that a member seems unable to hear this node: it suspected us, or fell back to TCP."""
         if self._silent:
-            self._called_at = self._context.now
+            self._unheard_at = self._context.now
 
     def add_answer(self) -> bool:
         """Record that a member answered. Return whether this node was isolated until now."""
         ended = self.active
         self.answered_at = self._context.now
         self._silent.clear()
-        self._called_at = -math.inf
+        self._unheard_at = -math.inf
         return ended
 
     @property
@@ -126,7 +126,7 @@ class Isolation:
     def is_unheard(self) -> bool:
         """Whether this node seems able to receive but not send: members contact it, yet none answers its probes."""
         context = self._context
-        return self.active and context.now - self._called_at < UNHEARD_PERIODS * context.profile.probe_interval
+        return self.active and context.now - self._unheard_at < UNHEARD_PERIODS * context.profile.probe_interval
 
 
 class Awareness:
@@ -232,7 +232,7 @@ class LocalNode:
         if self.left or self.is_deferred or not self._context.departures.reminders:
             return
         self.urgent_alive = self.alive_message()
-        if not self._context.is_repeated("repeat alive", REPEAT_INTERVAL):
+        if not self._context.is_rate_limited("repeat alive", REPEAT_INTERVAL):
             self._gossip.broadcast(self.urgent_alive, self._name)
         self._send_to(accuser)
 
@@ -241,5 +241,5 @@ class LocalNode:
         row = self._context.table.get(accuser)
         if row is None or accuser == self._name or not self._context.departures.reminders:
             return
-        if not self._context.is_repeated(f"refute {accuser}", DIRECT_INTERVAL):
+        if not self._context.is_rate_limited(f"refute {accuser}", DIRECT_INTERVAL):
             self._context.send(row.endpoint, self.urgent_alive)

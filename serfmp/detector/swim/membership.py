@@ -25,7 +25,7 @@ from msgspec.structs import asdict
 
 from serfmp.detector.swim import restarts
 from serfmp.detector.swim.context import Context
-from serfmp.detector.swim.evidence import Sign
+from serfmp.detector.swim.evidence import EvidenceKind
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import INCARNATION_COUNT, LARGEST_STEP, LocalNode, compare_incarnations
 from serfmp.detector.swim.node_table import NodeRow, NodeState
@@ -188,7 +188,7 @@ class Membership:
             text = f"Updating address for left or failed node {row.name} from {old} to {new}"
             self._context.log("INFO", "memberlist", text)
         if row.suspicion is not None:
-            self._context.note(row.name, Sign.REFUTED, row.name, incarnation=message.incarnation)
+            self._context.note(row.name, EvidenceKind.REFUTED, row.name, incarnation=message.incarnation)
         row.forget_suspicion()  # A9
         was_gone, old_meta = row.gone, row.meta
         if own and not bootstrap:
@@ -204,9 +204,9 @@ class Membership:
             if is_news:
                 self._broadcast_alive(row, message, finished)
             if was_gone and row.incarnation:
-                self._context.note(row.name, Sign.ALIVE, row.name, incarnation=message.incarnation)
+                self._context.note(row.name, EvidenceKind.ALIVE, row.name, incarnation=message.incarnation)
             row.incarnation = message.incarnation
-            row.describe(message.meta, message.versions)
+            row.set_meta(message.meta, message.versions)
             row.move(message.address, port)
             if row.state is not NodeState.ALIVE:
                 row.state = NodeState.ALIVE
@@ -278,7 +278,7 @@ class Membership:
 
     def _report_conflict(self, row: NodeRow, address: bytes, port: int) -> None:
         self._context.count("serfmp.conflict")
-        if self._context.is_repeated(f"conflict {row.name}"):
+        if self._context.is_rate_limited(f"conflict {row.name}"):
             return
         mine, theirs = describe_address(row.address, row.port), describe_address(address, port)
         text = f"Conflicting address for {row.name}. Mine: {mine} Theirs: {theirs} Old state: {int(row.state)}"
@@ -328,14 +328,14 @@ class Membership:
 
         If a Serf agent's 32-bit incarnation ever overflows, it wraps to 0, which peers never accept.
         """
-        if not self._context.is_repeated(f"zero {message.node}", CORRECTION_INTERVAL):
+        if not self._context.is_rate_limited(f"zero {message.node}", CORRECTION_INTERVAL):
             accusation = Suspect(0 if row is None else row.incarnation, message.node, self._own)
             self._context.send((to_text(message.address), port), encode(accusation))
 
     def _correct_sender(self, row: NodeRow) -> None:
         """Tell a returning node that it is marked dead or left, so that it announces a higher incarnation."""
         context = self._context
-        if context.departures.reminders and not context.is_repeated(f"correct {row.name}", CORRECTION_INTERVAL):
+        if context.departures.reminders and not context.is_rate_limited(f"correct {row.name}", CORRECTION_INTERVAL):
             sender = row.name if row.state is NodeState.LEFT else self._own
             context.send(row.endpoint, encode(Dead(row.incarnation, row.name, sender)))
 
@@ -345,7 +345,7 @@ class Membership:
         If such a message concerns the local node, resend our alive message.
         """
         if accuser and row.name == self._own:
-            self.suspicions.isolation.add_call()
+            self.suspicions.isolation.note_unheard()
             self.accused_by(accuser)
         is_current = compare_incarnations(incarnation, row.incarnation) >= 0
         if is_current and self._is_credible(row, incarnation):
@@ -370,14 +370,14 @@ class Membership:
             credible = incarnation < INCARNATION_LIMIT and self._is_from_member()
         if not credible:
             self._context.count("serfmp.refused.incarnation")
-            if not self._context.is_repeated("refused incarnation", REFUSAL_LOG_INTERVAL):
+            if not self._context.is_rate_limited("refused incarnation", REFUSAL_LOG_INTERVAL):
                 text = f"Ignoring incarnation {incarnation} of {row.name}: it is too far ahead of {row.incarnation}"
                 self._context.log("WARN", "memberlist", text)
         return credible
 
     def _is_from_member(self) -> bool:
         sender = self._context.sender
-        if sender is None or self._context.is_repeated("source check", SOURCE_CHECK_INTERVAL):
+        if sender is None or self._context.is_rate_limited("source check", SOURCE_CHECK_INTERVAL):
             return False
         address = from_text(sender[0])
         forms = (address, MAPPED_PREFIX + address)
@@ -393,7 +393,7 @@ class Membership:
         row = self._table.get(message.node)
         if row is None or self._is_stale(row, message.incarnation, message.sender):  # S1
             return
-        if restarts.excuse(self._context, row, message):
+        if restarts.ignore_if_restarting(self._context, row, message):
             return
         if row.suspicion is not None:  # S2
             if not from_push_pull:
@@ -404,7 +404,7 @@ class Membership:
         if message.node == self._own:  # S4
             self._refute(message, "suspect")
             return
-        if self._is_public(message):
+        if self._should_broadcast(message):
             self._gossip.broadcast(encode(message), row.name)  # S5
         self._context.count("memberlist.msg.suspect")
         row.incarnation = message.incarnation
@@ -414,14 +414,14 @@ class Membership:
         suspicion = self.suspicions.start(row, *(() if from_push_pull else (message.sender,)))
         self._context.note(
             row.name,
-            Sign.SUSPECTED,
+            EvidenceKind.SUSPECTED,
             message.sender,
             incarnation=message.incarnation,
             **asdict(suspicion.window),
             merged=from_push_pull,
         )
 
-    def _is_public(self, message: Suspect | Dead) -> bool:
+    def _should_broadcast(self, message: Suspect | Dead) -> bool:
         """Return whether to broadcast a suspect or dead message. An isolated node withholds its own suspicions."""
         return message.sender != self._own or message.node == self._own or not self.suspicions.isolation.active
 
@@ -430,7 +430,7 @@ class Membership:
         if self._local.left or self._local.moving:
             return
         self._context.log("WARN", "memberlist", f"Refuting a {kind} message (from: {message.sender})")
-        self._context.note(self._own, Sign.ACCUSED, message.sender, of=kind, incarnation=message.incarnation)
+        self._context.note(self._own, EvidenceKind.ACCUSED, message.sender, of=kind, incarnation=message.incarnation)
         self._local.refute(message.incarnation, message.sender)
 
     # --- dead ---------------------------------------------------------------------------------------------------------
@@ -440,14 +440,14 @@ class Membership:
         row = self._table.get(message.node)
         if row is None or self._is_stale(row, message.incarnation, message.sender) or row.gone:  # D1, D3
             return
-        if message.sender != message.node and restarts.excuse(self._context, row, message):
+        if message.sender != message.node and restarts.ignore_if_restarting(self._context, row, message):
             return
         own = message.node == self._own
         if own and not self._local.left:  # D4
             self._refute(message, "dead")
             return
         row.forget_suspicion()  # D2
-        if self._is_public(message):
+        if self._should_broadcast(message):
             self._gossip.broadcast(encode(message), row.name, finished, urgent=own)  # D5
         self._context.count("memberlist.msg.dead")
         row.incarnation = message.incarnation
@@ -457,7 +457,7 @@ class Membership:
         may_be_forged = left and not own and not self._context.config.trusts_peers
         if may_be_forged and self._context.rng.random() * len(self._table) < LEAVE_COPIES:
             self._context.send(row.endpoint, encode(message))
-        finding = Sign.LEFT if left else Sign.DEAD
+        finding = EvidenceKind.LEFT if left else EvidenceKind.DEAD
         self._context.note(row.name, finding, message.sender, incarnation=message.incarnation)
         self._context.mark_changed(row.name)
         self._context.delegate.node_gone(row)

@@ -102,12 +102,12 @@ class NodeRow(msgspec.Struct, eq=False):
 
     def __post_init__(self) -> None:
         """Intern shared values, convert a saved state number to `NodeState`, and compute the ring position."""
-        self.describe(self.meta, self.versions)
+        self.set_meta(self.meta, self.versions)
         self.port = shared(self.port)
         self.state = _STATES[self.state]
         self.place = ring_place(self.name)
 
-    def describe(self, meta: bytes, versions: bytes) -> None:
+    def set_meta(self, meta: bytes, versions: bytes) -> None:
         """Set the node's metadata and protocol versions."""
         self.meta = shared(meta)
         self.versions = shared(versions)

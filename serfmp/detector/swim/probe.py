@@ -27,7 +27,7 @@ import msgspec
 from serfmp.bound import Bound
 from serfmp.detector.effects import Endpoint, SendPacket, ToMonitors
 from serfmp.detector.swim.context import Context, SentPing, Ticker
-from serfmp.detector.swim.evidence import Sign
+from serfmp.detector.swim.evidence import EvidenceKind
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import Awareness
 from serfmp.detector.swim.membership import Membership
@@ -164,7 +164,7 @@ class Prober:
                 self._end_early(probe)
             else:
                 self._probe_indirectly(probe)
-        elif not context.is_repeated("port unreachable", HINT_INTERVAL):
+        elif not context.is_rate_limited("port unreachable", HINT_INTERVAL):
             forms = raw_forms(endpoint[0])
             for row in context.table:
                 if row.address in forms and row.port == endpoint[1] and not row.gone:
@@ -176,7 +176,9 @@ class Prober:
         row.closed_at = context.now
         if is_suspect and context.rng.random() * len(context.table) >= SUSPECT_PROBERS:
             return
-        if not context.is_repeated(f"closed {is_suspect} {row.name}", HINT_PERIODS * context.profile.probe_interval):
+        if not context.is_rate_limited(
+            f"closed {is_suspect} {row.name}", HINT_PERIODS * context.profile.probe_interval
+        ):
             context.count("serfmp.port_unreachable")
             self.probe_now(row.name)
 
@@ -198,7 +200,7 @@ class Prober:
         else:
             parts, checksum = self._gossip.fill_probe(ping.message, target.name), False
         context.effects.append(SendPacket(probe.endpoint, parts, checksum, probe.packet))
-        probe.timer = context.after(profile.probe_timeout, lambda: self._time_out(probe), blames=True)
+        probe.timer = context.after(profile.probe_timeout, lambda: self._time_out(probe), is_failure_timer=True)
 
     def _handle_ack(self, probe: ProbeRound, ack: Ack, arrival: float, timed: bool) -> None:
         """Finish a probe that was acked. Record the round-trip time only if indirect probing had not begun."""
@@ -211,7 +213,7 @@ class Prober:
             self._mark_answered(probe)
             self._finish(probe, "acked", seconds, timed)
         else:
-            self._context.note(probe.target.name, Sign.INDIRECT_ACK, after=seconds)
+            self._context.note(probe.target.name, EvidenceKind.INDIRECT_ACK, after=seconds)
             self._finish(probe, "indirect", seconds)
 
     def _mark_answered(self, probe: ProbeRound) -> None:
@@ -223,7 +225,7 @@ class Prober:
         probe = self._round
         if probe is not None and probe.ping.sequence == nack.sequence:
             probe.nacks += 1
-            self._context.note(probe.target.name, Sign.NACKED)
+            self._context.note(probe.target.name, EvidenceKind.NACKED)
             self._add_answer()
             self._end_early(probe)
 
@@ -233,7 +235,7 @@ class Prober:
         if probe is None or probe.packet != token or probe.indirect:
             return
         self._context.log("ERR", "memberlist", f"Failed to send UDP ping: {error}")
-        self._context.note(probe.target.name, Sign.PROBE_UNSENDABLE, error=error)
+        self._context.note(probe.target.name, EvidenceKind.PROBE_UNSENDABLE, error=error)
         probe.score_change = 0
         if remote:
             self._probe_indirectly(probe)
@@ -243,7 +245,7 @@ class Prober:
     def _time_out(self, probe: ProbeRound) -> None:
         name = probe.target.name
         self._context.log("DEBUG", "memberlist", f"Failed UDP ping: {name} (timeout reached)")
-        self._context.note(name, Sign.PROBE_TIMED_OUT, waited=self._context.now - probe.started)
+        self._context.note(name, EvidenceKind.PROBE_TIMED_OUT, waited=self._context.now - probe.started)
         self._probe_indirectly(probe)
 
     def _probe_indirectly(self, probe: ProbeRound) -> None:
@@ -252,7 +254,7 @@ class Prober:
         probe.indirect, probe.asked_at = True, context.now
         self._gossip.note_loss()
         deadline = max(probe.deadline, context.now)
-        probe.set_timer(context.timers.at(deadline, lambda: self._expire(probe), blames=True))
+        probe.set_timer(context.timers.at(deadline, lambda: self._expire(probe), is_failure_timer=True))
         helpers = context.table.choose(
             context.profile.indirect_checks,
             lambda row: row.state is NodeState.ALIVE and row.name not in {self._own, target.name},
@@ -273,7 +275,9 @@ class Prober:
             context.send(helper.endpoint, *self._gossip.piggyback(encode(message)))
         left = probe.deadline - context.now
         by_stream = target.protocol_max >= STREAM_PROTOCOL and left > 0
-        context.note(target.name, Sign.HELPERS_ASKED, helpers=[helper.name for helper in helpers], stream=by_stream)
+        context.note(
+            target.name, EvidenceKind.HELPERS_ASKED, helpers=[helper.name for helper in helpers], stream=by_stream
+        )
         if by_stream:
             # The connection outlives a failed round, because TCP retransmits a lost SYN only after a second.
             timeout = max(left, LONG_CHECK_TIME) if context.departures.final_check else left
@@ -291,9 +295,9 @@ class Prober:
             probe.stream_answered = True
             self._mark_answered(probe)
             self._add_answer()
-            self._context.note(name, Sign.STREAM_ANSWERED)
+            self._context.note(name, EvidenceKind.STREAM_ANSWERED)
             return
-        self._context.note(name, Sign.STREAM_FAILED, error=error)
+        self._context.note(name, EvidenceKind.STREAM_FAILED, error=error)
         if fault is StreamFault.REFUSED:
             probe.refused = True
             self._end_early(probe)
@@ -305,7 +309,7 @@ class Prober:
         target = probe.target
         if target.suspicion is not None and target.endpoint == probe.endpoint:
             target.needs_stream = True
-            self._context.note(target.name, Sign.STREAM_ANSWERED)
+            self._context.note(target.name, EvidenceKind.STREAM_ANSWERED)
             self._membership.suspicions.fetch_refutation(target)
 
     def _has_crashed(self, probe: ProbeRound) -> bool:
@@ -322,7 +326,7 @@ class Prober:
         context = self._context
         if probe.nacks >= probe.expected_nacks and self._has_crashed(probe):
             end = min(probe.deadline, max(context.now, probe.asked_at + nack_delay(context.config)))
-            probe.set_timer(context.timers.at(end, lambda: self._expire(probe), blames=True))
+            probe.set_timer(context.timers.at(end, lambda: self._expire(probe), is_failure_timer=True))
 
     def _expire(self, probe: ProbeRound) -> None:
         """End a round without an ack: suspect the target, unless it answered by TCP or announced a restart."""
@@ -340,10 +344,10 @@ class Prober:
             return
         probe.score_change = max(0, probe.expected_nacks - probe.nacks) if probe.expected_nacks else 1
         lasted = context.now - probe.started
-        context.note(name, Sign.UNANSWERED, nacks=probe.nacks, expected=probe.expected_nacks, lasted=lasted)
+        context.note(name, EvidenceKind.UNANSWERED, nacks=probe.nacks, expected=probe.expected_nacks, lasted=lasted)
         if not probe.nacks:
             isolation.add_failure(name)
-        if isolation.active and not context.is_repeated("isolated", ISOLATION_LOG_INTERVAL):
+        if isolation.active and not context.is_rate_limited("isolated", ISOLATION_LOG_INTERVAL):
             context.log(
                 "WARN", "memberlist", "No members are answering probes: not broadcasting suspicions until one does"
             )

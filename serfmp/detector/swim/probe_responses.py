@@ -83,7 +83,7 @@ class ProbeResponder:
         if self._context.config.trusts_peers:
             gossips = True
         elif name is None:
-            gossips = not self._context.is_repeated("nameless ping", NAMELESS_INTERVAL)
+            gossips = not self._context.is_rate_limited("nameless ping", NAMELESS_INTERVAL)
         else:
             row = self._context.table.get(name)
             gossips = row is not None and row.endpoint == endpoint
@@ -111,7 +111,7 @@ class ProbeResponder:
 
     def _refuse(self, node: str, source: Endpoint) -> None:
         self._context.count("serfmp.ping.unexpected")
-        if not self._context.is_repeated("unexpected ping"):
+        if not self._context.is_rate_limited("unexpected ping"):
             text = f"Got ping for unexpected node '{node}' from={source[0]}:{source[1]}"
             self._context.log("WARN", "memberlist", text)
 

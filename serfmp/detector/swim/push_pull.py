@@ -145,7 +145,7 @@ class PushPull:
 
         An overloaded host stalls all the time. Exchanges after each stall would add to its load, and to its partners'.
         """
-        if self._context.is_repeated("refresh after a stall", self._catch_up_pause()):
+        if self._context.is_rate_limited("refresh after a stall", self._catch_up_pause()):
             self.catch_up()
         else:
             self.refresh(partners)
@@ -280,7 +280,7 @@ class PushPull:
         context = self._context
         if self._inbound >= INBOUND_LIMIT:
             context.count("serfmp.push_pull.refused")
-            if not context.is_repeated("too many exchanges"):
+            if not context.is_rate_limited("too many exchanges"):
                 context.log("ERR", "memberlist", "Too many pending push/pull requests")
             context.effects.append(CloseStream(stream))
             return
@@ -298,7 +298,7 @@ class PushPull:
         error, merged = yield from self._merge(reader, reader.join, source, started=False)
         self._inbound -= 1
         if error:
-            if not context.is_repeated(f"merge {source[0]}"):
+            if not context.is_rate_limited(f"merge {source[0]}"):
                 text = f"Failed push/pull merge: {error} from={source[0]}:{source[1]}"
                 context.log("ERR", "memberlist", text)
             context.effects.append(CloseStream(stream))

@@ -59,8 +59,8 @@ def send_notice(context: Context, notice: bytes, done: Callable[[], None]) -> No
             return
         for endpoint, ping in unanswered:
             context.send(endpoint, notice, ping.message)
-        # A timer with `blames` waits for a fence, so the gossip process has sent the copies even on a busy host.
-        context.after(NOTICE_INTERVAL, lambda: send(copies - 1), blames=True)
+        # A failure detection timer waits for a fence, so the gossip process has sent the copies even on a busy host.
+        context.after(NOTICE_INTERVAL, lambda: send(copies - 1), is_failure_timer=True)
 
     send(NOTICE_COPIES)
 
@@ -84,14 +84,14 @@ def apply_notice(context: Context, row: NodeRow, notice: Alive) -> None:
     context.log("DEBUG", "memberlist", f"{row.name} is restarting; waiting {row.restart_until - context.now:.1f} s")
 
 
-def excuse(context: Context, row: NodeRow, accusation: Suspect | Dead) -> bool:
+def ignore_if_restarting(context: Context, row: NodeRow, accusation: Suspect | Dead) -> bool:
     """Return whether to ignore a suspect or dead message because the member is restarting. If so, tell the sender."""
     if not row.is_restarting(context.now) or accusation.incarnation != row.incarnation:
         return False
     accuser = context.table.get(accusation.sender)
     if accuser is None or accuser.name == context.config.node:
         return True
-    if not context.is_repeated(f"excuse {row.name} {accuser.name}", DIRECT_INTERVAL):
+    if not context.is_rate_limited(f"excuse {row.name} {accuser.name}", DIRECT_INTERVAL):
         left_ms = int((row.restart_until - context.now) * 1000)
         notice = Alive(row.incarnation, row.name, row.address, row.port, row.meta, row.versions, left_ms)
         context.send(accuser.endpoint, encode(notice))

@@ -16,7 +16,7 @@ from typing import Annotated, Final
 
 from serfmp.bound import Bound
 from serfmp.detector.swim.context import Context
-from serfmp.detector.swim.evidence import Sign
+from serfmp.detector.swim.evidence import EvidenceKind
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.local_node import Isolation
 from serfmp.detector.swim.node_table import NodeRow
@@ -97,7 +97,7 @@ class FinalCheck:
             self._streams.append(context.ping_by_stream(self._sent, self._endpoint, left, self._handle_stream))
         self._pings -= 1
         context.send(self._endpoint, self._sent.message, self._accusation)
-        self._suspicion.set_timer(context.after(self._interval, self._ping, blames=True))
+        self._suspicion.set_timer(context.after(self._interval, self._ping, is_failure_timer=True))
 
     def _handle_stream(self, error: str, fault: StreamFault) -> None:
         if not error:
@@ -105,7 +105,7 @@ class FinalCheck:
         elif fault is StreamFault.REFUSED and self._suspicion.refused:
             self._pings = 0
             rest = max(REFUSED_TIME, self._suspicion.deadline - self._context.now)
-            self._suspicion.set_timer(self._context.after(rest, self._ping, blames=True))
+            self._suspicion.set_timer(self._context.after(rest, self._ping, is_failure_timer=True))
 
     def _finish(self, answered: bool) -> None:
         self._end()
@@ -154,7 +154,9 @@ class Suspicions:
                 deadline += self._context.profile.gossip_interval
             if size > SMALL_CLUSTER:
                 deadline += self._context.rng.random() * size / CHECKS_PER_SECOND
-        suspicion.set_timer(self._context.timers.at(deadline, lambda: self._expire(row, suspicion), blames=True))
+        suspicion.set_timer(
+            self._context.timers.at(deadline, lambda: self._expire(row, suspicion), is_failure_timer=True)
+        )
 
     def _remind(self, row: NodeRow, suspicion: Suspicion) -> None:
         """Tell a member that it is suspected, now and periodically, so that it can refute the suspicion.
@@ -163,7 +165,7 @@ class Suspicions:
         """
         context = self._context
         interval = max(context.profile.probe_interval, len(context.table) / REMINDERS_PER_SECOND)
-        if self._own in suspicion.accusers or not context.is_repeated("reminder", interval / REMINDED_SUSPECTS):
+        if self._own in suspicion.accusers or not context.is_rate_limited("reminder", interval / REMINDED_SUSPECTS):
             context.send(row.endpoint, encode(Suspect(row.incarnation, row.name, self._own)))
         suspicion.reminder = context.after(
             interval * (0.5 + context.rng.random() / 2), lambda: self._remind(row, suspicion)
@@ -178,7 +180,7 @@ class Suspicions:
             self._start_timer(row, suspicion)
         self._context.note(
             row.name,
-            Sign.CONFIRMED,
+            EvidenceKind.CONFIRMED,
             message.sender,
             confirmations=suspicion.confirmations,
             wanted=suspicion.window.wanted,
@@ -192,7 +194,7 @@ class Suspicions:
             return
         suspicion.latest = min(suspicion.latest, self._context.now + timeout)
         self._context.count("serfmp.fast_fail")
-        self._context.note(row.name, Sign.REFUSED, timeout=timeout)
+        self._context.note(row.name, EvidenceKind.REFUSED, timeout=timeout)
         if suspicion.end_check is None:
             self._start_timer(row, suspicion)
 
@@ -201,7 +203,7 @@ class Suspicions:
         context = self._context
         if self.isolation.is_unheard:
             interval = context.profile.probe_interval
-            suspicion.timer = context.after(interval, lambda: self._expire(row, suspicion), blames=True)
+            suspicion.timer = context.after(interval, lambda: self._expire(row, suspicion), is_failure_timer=True)
         elif context.departures.final_check:
             context.count("serfmp.final_check")
             FinalCheck(context, row, suspicion, lambda answered: self._decide(row, suspicion, answered))
@@ -212,7 +214,7 @@ class Suspicions:
         """Declare a suspect dead, or restart its timeout if it answered the last pings."""
         if answered:
             self._context.count("serfmp.final_check.answered")
-            self._context.note(row.name, Sign.CHECK_ANSWERED)
+            self._context.note(row.name, EvidenceKind.CHECK_ANSWERED)
             row.forget_suspicion()
             self.start(row, self._own)
             self.fetch_refutation(row)
@@ -223,19 +225,19 @@ class Suspicions:
         text = f"Marking {row.name} as failed, suspect timeout reached ({confirmed} peer confirmations)"
         self._context.log("INFO", "memberlist", text)
         lasted = self._context.now - suspicion.started
-        self._context.note(row.name, Sign.EXPIRED, confirmations=confirmed, wanted=wanted, lasted=lasted)
+        self._context.note(row.name, EvidenceKind.EXPIRED, confirmations=confirmed, wanted=wanted, lasted=lasted)
         self.on_verdict(row.name, suspicion.started)
         self.declare_dead(Dead(row.incarnation, row.name, self._own))
 
     def fetch_refutation(self, row: NodeRow) -> None:
         """Exchange state with a suspect over TCP, so that it can clear the suspicion even if UDP is blocked."""
-        if not self._context.is_repeated("exchange with suspect", EXCHANGE_INTERVAL):
+        if not self._context.is_rate_limited("exchange with suspect", EXCHANGE_INTERVAL):
             self.exchange_state(row)
 
     def extend(self, seconds: float = 0.0) -> None:
         """Give every suspect `seconds` more time after this agent was interrupted and may have missed replies.
 
-        The caller must also move the pending timers with `Timers.postpone_blame`.
+        The caller must also move the pending timers with `Timers.postpone_failure_timers`.
         """
         for row in self._context.table:
             suspicion = row.suspicion

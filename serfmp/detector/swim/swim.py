@@ -11,7 +11,7 @@ from serfmp.detector.effects import CloseStream, Endpoint
 from serfmp.detector.journal import SavedNode
 from serfmp.detector.swim.admission import Admission
 from serfmp.detector.swim.context import Context, Delegate
-from serfmp.detector.swim.evidence import Sign
+from serfmp.detector.swim.evidence import EvidenceKind
 from serfmp.detector.swim.gossip import Gossip
 from serfmp.detector.swim.join import Joiner
 from serfmp.detector.swim.local_node import Awareness, LocalNode
@@ -100,7 +100,7 @@ class Swim:
             decoded = decode_stream_message(message)
         except RemoteError as fault:
             context.count("serfmp.refused.stream")
-            if not context.is_repeated("stream refused"):
+            if not context.is_rate_limited("stream refused"):
                 context.log("ERR", "memberlist", f"failed to receive: {fault} from={source[0]}:{source[1]}")
             context.effects.append(CloseStream(stream))
             return
@@ -108,7 +108,7 @@ class Swim:
             context.sample("memberlist.size.remote", len(message))
             self.push_pull.answer(stream, decoded, source)
         elif isinstance(decoded, Ping):
-            self.awareness.isolation.add_call()
+            self.awareness.isolation.note_unheard()
             self.responder.handle_stream_ping(stream, decoded, source)
         else:
             if isinstance(decoded, User):
@@ -127,10 +127,10 @@ class Swim:
         postponed = min(lost, RESUME_GRACE * context.profile.probe_interval) if suspended else lost
         context.histories.record_stop(context.now, lost)
         if suspended:
-            context.note(context.config.node, Sign.STALLED, lost=lost, suspended=True)
+            context.note(context.config.node, EvidenceKind.STALLED, lost=lost, suspended=True)
         else:
-            context.note(context.config.node, Sign.STALLED, lost=lost)
-        context.timers.postpone_blame(postponed)
+            context.note(context.config.node, EvidenceKind.STALLED, lost=lost)
+        context.timers.postpone_failure_timers(postponed)
         self.membership.suspicions.extend(postponed)
         self.awareness.apply(int(lost // context.profile.probe_interval))
         self.prober.cancel()
@@ -141,9 +141,9 @@ class Swim:
         `late` is the agent's lag in seconds, and `waiting` is the kernel's CPU pressure in percent.
         """
         if self.awareness.set_pressure(level):
-            self._context.note(self._context.config.node, Sign.PRESSED, level=level, late=late, waiting=waiting)
+            self._context.note(self._context.config.node, EvidenceKind.PRESSED, level=level, late=late, waiting=waiting)
 
-    def gossip_lost(self) -> None:
+    def gossip_disconnected(self) -> None:
         """Handle the loss of the gossip process: no packet can be sent, and answers in flight are lost."""
         self.gossip.pause()
         self._forget_answers()
@@ -152,7 +152,7 @@ class Swim:
             answered(None, "the connection was lost", StreamFault.LOST)
         self.joiner.resolve_again()
 
-    def gossip_found(self) -> None:
+    def gossip_connected(self) -> None:
         """Resume sending once the gossip process is connected, and abandon the probes whose acks may be lost."""
         self.gossip.resume()
         self._forget_answers()

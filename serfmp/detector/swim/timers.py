@@ -1,9 +1,9 @@
 """Timers for the detector's protocol logic.
 
 A timer fires once, at or after its deadline. Timers fire by deadline, then in the order in which they were set. A
-callback may set and cancel timers. Timers set with `blames` can mark a node suspect or dead. To avoid overlooking an
-ack, they wait until all input received before their deadline is handled. They fire last among equal deadlines, and are
-postponed after a process stall.
+callback may set and cancel timers. Timers set with `is_failure_timer` can mark a node suspect or dead. To avoid
+overlooking an ack, they wait until all input received before their deadline is handled. They fire last among equal
+deadlines, and are postponed after a process stall.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ class Timers:
 
     def __init__(self) -> None:
         self._plain: _Heap = []
-        self._blaming: _Heap = []
+        self._failure_timers: _Heap = []
         self._number = 0
         self._sweep_size = SWEEP_SIZE
 
-    def at(self, deadline: float, callback: Callable[[], None], blames: bool = False) -> CoreTimer:
+    def at(self, deadline: float, callback: Callable[[], None], is_failure_timer: bool = False) -> CoreTimer:
         """Schedule `callback` to run at `deadline`.
 
-        Set `blames` if the callback may mark a node suspect or dead. Such a timer waits until all earlier input is
-        handled.
+        Set `is_failure_timer` if the callback may mark a node suspect or dead. Such a timer waits until all earlier
+        input is handled.
         """
         timer = CoreTimer(deadline, callback)
         self._number += 1
@@ -58,34 +58,34 @@ class Timers:
             self._plain = [entry for entry in self._plain if entry[2].callback is not None]
             heapq.heapify(self._plain)
             self._sweep_size = max(SWEEP_SIZE, 2 * len(self._plain))
-        heapq.heappush(self._blaming if blames else self._plain, (deadline, self._number, timer))
+        heapq.heappush(self._failure_timers if is_failure_timer else self._plain, (deadline, self._number, timer))
         return timer
 
     def next_deadline(self) -> float | None:
         """Return the earliest deadline, or None without timers."""
-        deadline = min(_first(self._plain), _first(self._blaming))
+        deadline = min(_first(self._plain), _first(self._failure_timers))
         return None if deadline == math.inf else deadline
 
     @property
-    def may_blame(self) -> bool:
+    def has_failure_timer(self) -> bool:
         """Whether any failure detection timer, such as a probe timeout, is pending."""
-        return _first(self._blaming) < math.inf
+        return _first(self._failure_timers) < math.inf
 
-    def blame_due(self, now: float) -> bool:
+    def is_failure_timer_due(self, now: float) -> bool:
         """Return whether a failure detection timer is due."""
-        return _first(self._blaming) <= now
+        return _first(self._failure_timers) <= now
 
-    def fire(self, now: float, blame_until: float) -> None:
+    def fire(self, now: float, input_handled_until: float) -> None:
         """Run the timers that are due at `now`.
 
-        `blame_until` is the time up to which all input has been handled. Failure detection timers with a later deadline
-        wait, so that no ack is overlooked.
+        `input_handled_until` is the time up to which all input has been handled. Failure detection timers with a
+        later deadline wait, so that no ack is overlooked.
         """
-        blame_until = min(blame_until, now)
+        input_handled_until = min(input_handled_until, now)
         while True:
-            plain, blaming = _first(self._plain), _first(self._blaming)
-            if blaming <= blame_until and blaming < plain:
-                heap = self._blaming
+            plain, failure = _first(self._plain), _first(self._failure_timers)
+            if failure <= input_handled_until and failure < plain:
+                heap = self._failure_timers
             elif plain <= now:
                 heap = self._plain
             else:
@@ -95,11 +95,11 @@ class Timers:
             if callback is not None:
                 callback()
 
-    def postpone_blame(self, seconds: float) -> None:
+    def postpone_failure_timers(self, seconds: float) -> None:
         """Postpone all failure detection timers, such as probe timeouts, by `seconds`."""
-        for _, _, timer in self._blaming:
+        for _, _, timer in self._failure_timers:
             timer.deadline += seconds
-        self._blaming = [(timer.deadline, number, timer) for _, number, timer in self._blaming]
+        self._failure_timers = [(timer.deadline, number, timer) for _, number, timer in self._failure_timers]
 
 
 def _first(heap: _Heap) -> float:

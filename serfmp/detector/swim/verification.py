@@ -77,7 +77,7 @@ class Verifications:
         called only if the failure detector also considers it suspect or gone.
         """
         context, name = self._context, row.name
-        if name in self._running or context.is_repeated(f"verification {name}", VERIFICATION_INTERVAL):
+        if name in self._running or context.is_rate_limited(f"verification {name}", VERIFICATION_INTERVAL):
             return False
         if len(self._running) >= VERIFICATION_LIMIT:
             context.count("serfmp.claim.refused")
@@ -95,7 +95,7 @@ class Verifications:
             pings += 1
             context.send(row.endpoint, sent.message, *accusations)
             context.after(wait / 2, repeat)
-            context.after(wait, check, blames=True)
+            context.after(wait, check, is_failure_timer=True)
 
         def repeat() -> None:
             """Resend the verification ping if it is still unanswered."""
@@ -172,7 +172,7 @@ class AliveFilter:
 
     def _refuse(self, reason: str, key: str, text: str, interval: float = 1.0) -> bool:
         self._context.count(f"serfmp.refused.{reason}")
-        if not self._context.is_repeated(key, interval):
+        if not self._context.is_rate_limited(key, interval):
             self._context.log("WARN", "memberlist", text)
         return False
 

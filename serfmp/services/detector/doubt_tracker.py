@@ -66,7 +66,7 @@ class DoubtTracker:
         context, config, known = core.context, core.context.config, core.known
         self._context = context
         self._members = core.members
-        self._standing = core.standing
+        self._standing = core.local_status
         self._isolation = core.isolation
         self._created_at, self._unanswered_at = context.now, -math.inf
         self._living = {row.name for row in self._members if row.status is not MemberStatus.FAILED} | {config.node}
@@ -83,7 +83,7 @@ class DoubtTracker:
         self._changed: set[str] = set()
         self._review_timer = self._store_timer = NO_TIMER
         self._next_store = self._store_at = -math.inf
-        self._has_warned, self._has_exchanged = False, core.standing.has_met_peer
+        self._has_warned, self._has_exchanged = False, core.local_status.has_met_peer
         is_stored = config.has_state_dir and config.last_list_timeout
         self.file = StoredState(context, LISTS_FILE, self._encode) if is_stored else None
         core.hooks.on_verdict(self._note_verdict)
@@ -187,8 +187,8 @@ class DoubtTracker:
     # --- results ------------------------------------------------------------------------------------------------------
 
     def _judge(self) -> None:
-        context, standing, peak = self._context, self._standing, self.peak
-        alive = self._members.counts[MemberStatus.ALIVE] + (standing.lifecycle is not Lifecycle.ALIVE)
+        context, local_status, peak = self._context, self._standing, self.peak
+        alive = self._members.counts[MemberStatus.ALIVE] + (local_status.lifecycle is not Lifecycle.ALIVE)
         # A host behind a broken switch hears from no member. A rack hears from its neighbors, but few of its probes
         # succeed. In a small cluster, the sample would have the same few members many times, and outlast their return.
         hears_nobody = self._isolation.answered_at < self._unanswered_at
@@ -196,9 +196,9 @@ class DoubtTracker:
         is_answered = alive == 1 or not (hears_nobody or reaches_few)
         before = self.completeness
         peak.follow_minority(context.now, alive, is_answered=is_answered, is_joining=not self._has_exchanged)
-        self._has_exchanged = standing.has_met_peer
+        self._has_exchanged = local_status.has_met_peer
         changed = self._save_changes()
-        awaits_seeds = bool(context.config.seeds or context.config.discovers) and not standing.has_joined
+        awaits_seeds = bool(context.config.seeds or context.config.discovers) and not local_status.has_joined
         is_whole_cluster = context.config.standalone and not (awaits_seeds or self._had_cluster)
         facts = Facts(
             uptime=context.now - self._started,

@@ -128,7 +128,7 @@ class RecordExchange:
                 self._accept(message)
         except RemoteError as fault:
             self._context.count("serfmp.refused.serf")
-            if not self._context.is_repeated("undecodable message"):
+            if not self._context.is_rate_limited("undecodable message"):
                 self._context.log("ERR", "serf", f"Error decoding a service record: {fault}")
 
     @property
@@ -202,7 +202,7 @@ class RecordExchange:
             self._context.count("serfmp.records.ignored")
         elif copy.size > former.size and self._size + copy.size - former.size > RECORDS_LIMIT:
             self._context.count("serfmp.records.refused")
-            if not self._context.is_repeated("refused record"):
+            if not self._context.is_rate_limited("refused record"):
                 figures = f"the service records of all members would exceed {RECORDS_LIMIT} bytes"
                 self._context.log("ERR", "agent", f"The instances of {answer.node} are not up to date: {figures}")
         else:
@@ -242,7 +242,7 @@ class RecordExchange:
         self._asked.discard(name)
         fetch.unanswered += 1
         is_overdue = fetch.unanswered >= WARNED_QUESTIONS and self._members.is_there(name)
-        if is_overdue and not self._context.is_repeated("outdated record", 60.0):
+        if is_overdue and not self._context.is_rate_limited("outdated record", 60.0):
             cause = "no member has sent its service record; run serfmp doctor"
             self._context.log("WARN", "agent", f"The instances of {name} are not up to date: {cause}")
         slow_questions = fetch.questions - QUICK_QUESTIONS

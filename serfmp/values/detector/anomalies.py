@@ -48,7 +48,7 @@ class Anomalies:
         if entry is not None and self._is_future(entry):
             self._future[key] = entry
             self._context.count("serfmp.values.future")
-            if not self._context.is_repeated("future value", LOG_INTERVAL):
+            if not self._context.is_rate_limited("future value", LOG_INTERVAL):
                 advice = "it overrides concurrent writes. Check the clocks on its writers and on this host"
                 self._context.log("WARN", "agent", f"The version of value {self._describe(entry)}: {advice}")
 
@@ -59,7 +59,7 @@ class Anomalies:
         self._context.count("serfmp.values.revived")
         if len(self._revived) < REVIVED_LIMIT:
             self._revived.add(entry.key)
-        if not self._context.is_repeated("revived value", LOG_INTERVAL):
+        if not self._context.is_rate_limited("revived value", LOG_INTERVAL):
             cause = f"it sent {entry.key}, which is older than every tombstone. Run serfmp doctor"
             self._context.log("WARN", "agent", f"Member {sender} may resurrect deleted keys: {cause}")
 

@@ -151,7 +151,7 @@ class RetainedValues(DetectorPart):
             message = wire.decode_values(payload)
         except RemoteError as fault:
             context.count("serfmp.refused.serf")
-            if not context.is_repeated("undecodable message"):
+            if not context.is_rate_limited("undecodable message"):
                 context.log("ERR", "serf", f"Error decoding values message: {fault}")
             return
         if message is None or self._peers.endpoint(message.sender) is None:
@@ -195,7 +195,7 @@ class RetainedValues(DetectorPart):
         context = self._context
         self._refused = context.changes["values_refused"] = self._refused + 1
         context.count("serfmp.values.refused")
-        if not context.is_repeated("refused value", REFUSED_LOG_INTERVAL):
+        if not context.is_rate_limited("refused value", REFUSED_LOG_INTERVAL):
             context.log("WARN", "agent", f"Rejected a value from another member: {reason}")
 
     def _publish(self, key: str, entry: ValueEntry | None) -> None:

@@ -46,7 +46,7 @@ def test_a_clock_never_wraps() -> None:
     ],
 )
 def test_a_clock_believes_the_lower_half_and_a_step(clock: int, ltime: int, believed: bool) -> None:
-    assert LamportClock(clock).believes(ltime) is believed
+    assert LamportClock(clock).is_plausible(ltime) is believed
 
 
 @pytest.mark.parametrize(

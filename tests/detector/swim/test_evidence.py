@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from serfmp.detector.swim.evidence import NODES, PER_NODE, Evidence, Histories, Sign
+from serfmp.detector.swim.evidence import NODES, PER_NODE, Evidence, EvidenceKind, Histories
 from serfmp.wire.messages import Nack
 from tests.detector.rig import OWN, Rig
 from tests.detector.swim.test_probe import rig_with, until_ping
@@ -12,7 +12,7 @@ def story(rig: Rig, node: str = "x") -> list[Evidence]:
     return list(rig.core._context.histories.of(node))
 
 
-def findings(rig: Rig, node: str = "x") -> list[Sign]:
+def findings(rig: Rig, node: str = "x") -> list[EvidenceKind]:
     return [entry.finding for entry in story(rig, node)]
 
 
@@ -29,11 +29,11 @@ def test_a_failed_probe_records_each_step_of_its_round() -> None:
     rig.pass_time(0.6)
     entries = story(rig)
     assert [entry.finding for entry in entries] == [
-        Sign.PROBE_TIMED_OUT,
-        Sign.HELPERS_ASKED,
-        Sign.NACKED,
-        Sign.UNANSWERED,
-        Sign.SUSPECTED,
+        EvidenceKind.PROBE_TIMED_OUT,
+        EvidenceKind.HELPERS_ASKED,
+        EvidenceKind.NACKED,
+        EvidenceKind.UNANSWERED,
+        EvidenceKind.SUSPECTED,
     ]
     assert entries[1].facts == {"helpers": [], "stream": True}
     assert entries[2].source == ("127.0.0.9", 7946)
@@ -48,11 +48,17 @@ def test_a_suspicion_records_its_accusers_their_addresses_and_its_end() -> None:
     rig.suspect("x", sender="b")
     rig.pass_time(200)
     entries = story(rig)
-    assert [(entry.finding, entry.by) for entry in entries[:2]] == [(Sign.SUSPECTED, "a"), (Sign.CONFIRMED, "b")]
+    assert [(entry.finding, entry.by) for entry in entries[:2]] == [
+        (EvidenceKind.SUSPECTED, "a"),
+        (EvidenceKind.CONFIRMED, "b"),
+    ]
     assert entries[0].source == ("127.0.0.2", 7946)
     assert entries[0].facts["wanted"] == 2
     assert entries[1].facts["confirmations"] == 1
-    assert [(entry.finding, entry.by) for entry in entries[-2:]] == [(Sign.EXPIRED, OWN), (Sign.DEAD, OWN)]
+    assert [(entry.finding, entry.by) for entry in entries[-2:]] == [
+        (EvidenceKind.EXPIRED, OWN),
+        (EvidenceKind.DEAD, OWN),
+    ]
     assert entries[-2].source is None
 
 
@@ -62,14 +68,14 @@ def test_refutations_and_returns_are_recorded() -> None:
     rig.alive("x", incarnation=2)
     rig.dead("x", incarnation=2, sender="y")
     rig.alive("x", incarnation=3)
-    assert findings(rig) == [Sign.SUSPECTED, Sign.REFUTED, Sign.DEAD, Sign.ALIVE]
+    assert findings(rig) == [EvidenceKind.SUSPECTED, EvidenceKind.REFUTED, EvidenceKind.DEAD, EvidenceKind.ALIVE]
     assert story(rig)[1].facts == {"incarnation": 2}
 
 
 def test_a_leave_is_recorded() -> None:
     rig = rig_with("x")
     rig.dead("x", incarnation=1, sender="x")
-    assert findings(rig) == [Sign.LEFT]
+    assert findings(rig) == [EvidenceKind.LEFT]
 
 
 def test_an_accusation_of_the_local_node_records_its_sender_and_the_last_stall() -> None:
@@ -77,16 +83,16 @@ def test_an_accusation_of_the_local_node_records_its_sender_and_the_last_stall()
     rig.core.stalled(rig.now, 1.5)
     rig.suspect(OWN, incarnation=rig.incarnation, sender="x")
     stalled, accused = story(rig, OWN)
-    assert (stalled.finding, stalled.facts) == (Sign.STALLED, {"lost": 1.5})
-    assert (accused.finding, accused.by, accused.late) == (Sign.ACCUSED, "x", 1.5)
+    assert (stalled.finding, stalled.facts) == (EvidenceKind.STALLED, {"lost": 1.5})
+    assert (accused.finding, accused.by, accused.late) == (EvidenceKind.ACCUSED, "x", 1.5)
     assert accused.score == 1
 
 
 def test_histories_are_limited() -> None:
     histories = Histories()
     for number in range(PER_NODE + 5):
-        histories.note(float(number), float(number), "x", Sign.NACKED, "y")
+        histories.note(float(number), float(number), "x", EvidenceKind.NACKED, "y")
     assert [entry.at for entry in histories.of("x")] == list(range(5, PER_NODE + 5))
     for number in range(NODES):
-        histories.note(0.0, 0.0, f"n{number}", Sign.NACKED, "y")
+        histories.note(0.0, 0.0, f"n{number}", EvidenceKind.NACKED, "y")
     assert histories.of("x") == ()

@@ -341,11 +341,11 @@ def test_the_tick_rests_while_the_queues_are_empty() -> None:
 
 def test_messages_wait_while_the_gossip_process_is_away() -> None:
     rig = rig_with(5)
-    rig.core.gossip_lost(rig.now)
+    rig.core.gossip_disconnected(rig.now)
     send_event(rig, "deploy")
     rig.pass_time(5)
     assert event_packets(rig) == []
-    rig.core.gossip_found(rig.now)
+    rig.core.gossip_connected(rig.now)
     rig.pass_time(5)
     assert sum(part[0] == 8 for packet in event_packets(rig) for part in packet.parts) == 8
 

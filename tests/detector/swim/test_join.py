@@ -111,8 +111,8 @@ def test_a_join_continues_with_a_new_gossip_process() -> None:
     rig = Rig()
     join(rig, 1, "127.0.0.2")
     (first,) = streams(rig)
-    rig.core.gossip_lost(rig.now)
-    rig.core.gossip_found(rig.now, restarted=True)
+    rig.core.gossip_disconnected(rig.now)
+    rig.core.gossip_connected(rig.now, restarted=True)
     (again,) = streams(rig)
     reply(rig, first, EMPTY)
     assert answers(rig) == []
@@ -120,8 +120,8 @@ def test_a_join_continues_with_a_new_gossip_process() -> None:
     assert answers(rig) == [Answer(("rpc", 1, 1), 1, "")]
     join(rig, 2, "name")
     (asked,) = [effect for effect in rig.take() if isinstance(effect, Resolve)]
-    rig.core.gossip_lost(rig.now)
-    rig.core.gossip_found(rig.now, restarted=True)
+    rig.core.gossip_disconnected(rig.now)
+    rig.core.gossip_connected(rig.now, restarted=True)
     (asked_again,) = [effect for effect in rig.take() if isinstance(effect, Resolve)]
     assert asked_again.token != asked.token
     assert asked_again.host == "name"

@@ -103,7 +103,7 @@ def test_equal_values_of_different_nodes_are_stored_once() -> None:
     assert first.meta is second.meta
     assert first.versions is second.versions
     assert first.port is second.port
-    second.describe(b"other", second.versions)
+    second.set_meta(b"other", second.versions)
     second.move(bytes((127, 0, 0, 2)), second.port)
     assert (first.meta, second.meta) == (b"tags", b"other")
     assert (first.endpoint, second.endpoint) == (("127.0.0.1", 69_997), ("127.0.0.2", 69_997))

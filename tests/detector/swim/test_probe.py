@@ -171,8 +171,8 @@ def test_a_send_error_caused_by_the_target_asks_helpers_at_once() -> None:
 def test_a_probe_accuses_only_after_the_fence() -> None:
     rig = rig_with("x")
     until_ping(rig)
-    rig.core.advance(rig.now + 30, blame_until=rig.now)
-    assert rig.core.blame_due(rig.now + 30)
+    rig.core.advance(rig.now + 30, input_handled_until=rig.now)
+    assert rig.core.is_failure_timer_due(rig.now + 30)
     assert rig.node("x").state is NodeState.ALIVE
 
 

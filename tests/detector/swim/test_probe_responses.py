@@ -69,8 +69,8 @@ def test_a_helper_sends_a_nack_in_time_and_relays_a_late_ack() -> None:
 def test_a_helper_sends_no_nack_if_the_ack_may_be_lost() -> None:
     rig = rig_with()
     rig.receive(IndirectPing(42, bytes((127, 0, 0, 5)), PORT, "t", nack=True), ("127.0.0.6", 77))
-    rig.core.gossip_lost(rig.now)
-    rig.core.gossip_found(rig.now, restarted=True)
+    rig.core.gossip_disconnected(rig.now)
+    rig.core.gossip_connected(rig.now, restarted=True)
     rig.sent()
     rig.pass_time(1)
     assert sent_of(rig, Nack) == []

@@ -277,8 +277,8 @@ def test_state_is_exchanged_with_a_named_node_only_after_its_ack(answer: str) ->
     rig = Rig()
     errors: list[str] = []
     rig.core._swim.push_pull.exchange(SOURCE, errors.append, join=True, name="x")
-    rig.core.gossip_lost(rig.now)
-    rig.core.gossip_found(rig.now)
+    rig.core.gossip_disconnected(rig.now)
+    rig.core.gossip_connected(rig.now)
     lost, stream = [effect for effect in rig.take() if isinstance(effect, OpenStream)]
     ping = decode_packet_message(stream.request)
     assert isinstance(ping, Ping)

@@ -64,10 +64,10 @@ def test_a_new_gossip_process_ends_the_round_without_a_suspicion() -> None:
     rig = rig_with("x")
     _, ping = until_ping(rig)
     rig.pass_time(0.9)
-    rig.core.gossip_lost(rig.now)
+    rig.core.gossip_disconnected(rig.now)
     rig.pass_time(0.9)
     rig.take()
-    rig.core.gossip_found(rig.now, restarted=True)
+    rig.core.gossip_connected(rig.now, restarted=True)
     (again,) = sent_of(rig, Ping)
     assert again.sequence != ping.sequence
     rig.receive(Ack(again.sequence))

@@ -1,4 +1,4 @@
-"""Timers fire in order, once, and those that blame only behind a fence."""
+"""Timers fire in order, once, and failure timers only behind a fence."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def advance(context: Context, time: float) -> None:
 def test_timers_fire_in_the_order_of_their_deadlines() -> None:
     timers, fired = Timers(), list[str]()
     timers.at(2, lambda: fired.append("second"))
-    timers.at(1, lambda: fired.append("first"), blames=True)
-    timers.at(3, lambda: fired.append("third"), blames=True)
+    timers.at(1, lambda: fired.append("first"), is_failure_timer=True)
+    timers.at(3, lambda: fired.append("third"), is_failure_timer=True)
     timers.at(4, lambda: fired.append("late"))
     timers.fire(3.5, 3.5)
     assert fired == ["first", "second", "third"]
@@ -40,38 +40,38 @@ def test_a_timer_cancelled_by_another_callback_does_not_fire() -> None:
     assert timers.next_deadline() is None
 
 
-def test_only_timers_that_blame_wait_for_the_fence() -> None:
+def test_only_failure_timers_wait_for_the_fence() -> None:
     timers, fired = Timers(), list[str]()
-    timers.at(1, lambda: fired.append("blame"), blames=True)
+    timers.at(1, lambda: fired.append("failure"), is_failure_timer=True)
     timers.at(2, lambda: fired.append("plain"))
-    timers.fire(5, blame_until=0.5)
+    timers.fire(5, input_handled_until=0.5)
     assert fired == ["plain"]
-    assert timers.blame_due(5)
+    assert timers.is_failure_timer_due(5)
     assert timers.next_deadline() == 1
-    timers.fire(5, blame_until=1)
-    assert fired == ["plain", "blame"]
-    assert not timers.blame_due(5)
+    timers.fire(5, input_handled_until=1)
+    assert fired == ["plain", "failure"]
+    assert not timers.is_failure_timer_due(5)
 
 
-def test_postpone_blame_moves_only_timers_that_blame() -> None:
+def test_only_failure_timers_are_postponed() -> None:
     timers, fired = Timers(), list[str]()
-    timers.at(1, lambda: fired.append("blame"), blames=True)
+    timers.at(1, lambda: fired.append("failure"), is_failure_timer=True)
     timers.at(2, lambda: fired.append("plain"))
-    timers.postpone_blame(10)
+    timers.postpone_failure_timers(10)
     timers.fire(5, 5)
     assert fired == ["plain"]
     assert timers.next_deadline() == 11
 
 
-def test_may_blame_shows_whether_a_timer_that_blames_is_set() -> None:
+def test_has_failure_timer_shows_whether_one_is_pending() -> None:
     timers = Timers()
     timers.at(1, lambda: None)
-    assert not timers.may_blame
-    blaming = timers.at(9, lambda: None, blames=True)
-    assert timers.may_blame
-    assert not timers.blame_due(8)
-    blaming.cancel()
-    assert not timers.may_blame
+    assert not timers.has_failure_timer
+    failure = timers.at(9, lambda: None, is_failure_timer=True)
+    assert timers.has_failure_timer
+    assert not timers.is_failure_timer_due(8)
+    failure.cancel()
+    assert not timers.has_failure_timer
 
 
 def test_cancelled_timers_do_not_pile_up_behind_an_earlier_one() -> None:
