@@ -34,7 +34,7 @@ _SHARED_TAGS: Final = 512
 
 _PRIME: Final = 2**128 - 159
 _FACTOR: Final = 0x9E3779B97F4A7C15F39CC0605CEDC835
-"""`_PRIME` is the modulus of the `scatter` hash, and `_FACTOR` is its multiplier."""
+"""`_PRIME` is the modulus of the `stable_hash` hash, and `_FACTOR` is its multiplier."""
 
 
 class Catalog:
@@ -112,7 +112,7 @@ class Catalog:
         keys = sorted({key for host in hosts if host is not None for key in host.keys})
         return [listing for key in keys if (listing := self.services[key[0]].listings.get(key))]
 
-    def may_deny(self, service: str | None, matches: Callable[[Listing], object] | None = None) -> bool:
+    def trusts_empty_result(self, service: str | None, matches: Callable[[Listing], object] | None = None) -> bool:
         """Return whether an empty result for `service` (None means all services) can be trusted.
 
         `matches` is the lookup's filter. During a partition, the result is unreliable if a matching instance is down,
@@ -247,7 +247,7 @@ class Catalog:
     def _order(self, key: InstanceKey) -> int:
         service, node, id = key
         # The local name is part of it, so that clients of different agents get different instances first.
-        return scatter(f"{self.local}\0{node}" if id == service else f"{self.local}\0{node}\0{id}")
+        return stable_hash(f"{self.local}\0{node}" if id == service else f"{self.local}\0{node}\0{id}")
 
     def _service(self, name: str) -> ListedService:
         if name not in self.services:
@@ -358,7 +358,7 @@ class Catalog:
             self._displaced.pop(label, None)
 
 
-def scatter(text: str) -> int:
+def stable_hash(text: str) -> int:
     """Return a deterministic, non-cryptographic 128-bit hash that differs widely for similar strings.
 
     `hashlib` would load OpenSSL, which takes 4 MB.

@@ -101,7 +101,7 @@ class Discovery:
 
     def _on_frame(self, frame: frames.Frame) -> None:
         if self._api is not None and isinstance(frame, frames.QueryUpdate):
-            self._api.page.on_query(frame)
+            self._api.web_ui.on_query(frame)
         else:
             self._replica.update(frame)
 

@@ -57,7 +57,7 @@ class KeyValueRoute:
             keys = [key] if key in self._values else []
         else:
             raise RequestError(400, "The path must end with a key, unless 'recurse' or 'keys' is given.")
-        require_sure(self._catalog.values_doubt, is_empty=not keys, is_list=is_prefix)
+        require_synced(self._catalog.values_doubt, is_empty=not keys, is_list=is_prefix)
         require_known(self._catalog, is_known=bool(keys))  # a new agent without seeds may be a rebuilt seed
         indexes = [self._indexes[known] for known in keys]
         index = max([self._absent_index, *indexes] if is_prefix or not keys else indexes)
@@ -89,7 +89,7 @@ class KeyValueRoute:
         )
 
 
-def require_sure(doubt: ValuesDoubt, *, is_empty: bool, is_list: bool) -> None:
+def require_synced(doubt: ValuesDoubt, *, is_empty: bool, is_list: bool) -> None:
     """Raise `RequestError` (503) if the response could wrongly omit keys, because the agent's view may be stale."""
     if doubt.forbids(is_empty=is_empty, is_list=is_list):
         raise RequestError(503, f"The agent's view may be stale: {visible(doubt.reason)}; try again.")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 
-from serfmp.discovery.catalog import scatter
+from serfmp.discovery.catalog import stable_hash
 from serfmp.discovery.listings import CatalogNode, Listing, tag_texts
 from serfmp.model.definitions import MAINTENANCE_PREFIX, Verdict
 from serfmp.model.members import MemberStatus
@@ -58,7 +58,7 @@ _MAINTENANCE: Final = "Service Maintenance Mode"
 
 def node_id(name: str) -> str:
     """Derive a UUID from a node's name. Without distinct node IDs, Traefik keeps routing to failing instances."""
-    digits = f"{scatter(name):032x}"
+    digits = f"{stable_hash(name):032x}"
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 

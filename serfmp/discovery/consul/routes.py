@@ -21,10 +21,10 @@ from serfmp.discovery.http.answers import (
     RequestError,
     doubt_headers,
     json_response,
-    require_evidence,
+    require_all_services,
     require_known,
     require_members,
-    require_names,
+    require_trusted_if_empty,
     to_json,
 )
 from serfmp.discovery.http.bodies import BodyCache
@@ -85,7 +85,7 @@ class ConsulRoutes:
         catalog = self._catalog
         query = ConsulQuery(request, catalog, "filter", "node-meta")
         selection = Selection(query.options, objects.CATALOG_SHAPE)
-        require_names(catalog)
+        require_all_services(catalog)
 
         def select() -> list[ListedService]:
             return [service for _, service in sorted(catalog.services.items())]
@@ -112,7 +112,7 @@ class ConsulRoutes:
         selection = Selection(query.options, objects.CHECK_SHAPE)
         if state not in _CHECK_STATES:
             raise RequestError(400, f"The state must be one of {', '.join(_CHECK_STATES)}, not '{visible(state)}'.")
-        require_names(catalog)
+        require_all_services(catalog)
 
         def select() -> list[CatalogNode | Listing]:
             listings = catalog.select(None)
@@ -139,7 +139,7 @@ class ConsulRoutes:
         answer = request.result or query.answer(_STATES, index, build, waits_from=self._released_index)
         if isinstance(answer, Wait):
             return answer
-        require_evidence(catalog, None, answer.body)
+        require_trusted_if_empty(catalog, None, answer.body)
         return replace(answer, headers=(*answer.headers, *doubt_headers(catalog)))
 
     # --- one service --------------------------------------------------------------------------------------------------
@@ -190,7 +190,7 @@ class ConsulRoutes:
 
         def respond() -> HttpResponse:
             key = f"{route}{selection.key}{options.key('passing', 'near', 'tag')}{name}"
-            body = require_evidence(catalog, name, self._bodies.join(key, select, encode), encode)
+            body = require_trusted_if_empty(catalog, name, self._bodies.join(key, select, encode), encode)
             return json_response(body, *doubt_headers(catalog, name))
 
         return query.answer(f"service/{name}", catalog.index_of(name), respond)
@@ -248,7 +248,7 @@ class ConsulRoutes:
             host = None
         require_known(catalog, is_known=host is not None)
         if name != catalog.local:
-            require_names(catalog)
+            require_all_services(catalog)
 
         def respond() -> HttpResponse:
             body = to_json(absent if host is None else describe(host, selection))
@@ -259,7 +259,7 @@ class ConsulRoutes:
     # --- all routes ---------------------------------------------------------------------------------------------------
 
     def _respond(self, build: Callable[[], bytes]) -> HttpResponse:
-        return json_response(require_evidence(self._catalog, None, build()), *doubt_headers(self._catalog))
+        return json_response(require_trusted_if_empty(self._catalog, None, build()), *doubt_headers(self._catalog))
 
     def _on_host(self, _name: str, _host: CatalogNode | None) -> None:
         self._wake(_NODES)

@@ -122,7 +122,7 @@ class RecordEncoder:
             chosen = chosen[:1]
         return RecordSet([self.address_record(address) for address in chosen], rotates=True, service=service)
 
-    def locations(self, service: str, listings: Sequence[Listing], asked: bytes, *, is_near: bool) -> RecordSet:
+    def srv_records(self, service: str, listings: Sequence[Listing], asked: bytes, *, is_near: bool) -> RecordSet:
         """Return the SRV records and their targets' addresses.
 
         With `is_near`, priorities follow the listings' order.

@@ -44,7 +44,7 @@ The limit is chosen to fit 200 service instances, even if their node names have 
 STREAM_SIZE: Final[Annotated[int, Bound("the answer is cut", "serfmp.dns.truncated")]] = 65535
 """Maximum bytes of a DNS answer over TCP."""
 
-KEPT_LIMIT: Final[Annotated[int, Bound("all are dropped, and encoded again when they are asked for", memory="it")]] = (
+CACHE_LIMIT: Final[Annotated[int, Bound("all are dropped, and encoded again when they are asked for", memory="it")]] = (
     2 * 1024 * 1024
 )
 """Maximum size in bytes of the cache of services' DNS records."""
@@ -90,10 +90,10 @@ class Zone:
         self._domain = dns.encode_name(domain)
         self._domain_labels = domain.count(".") + 1
         self._encoder = RecordEncoder(self._domain, ttl)
-        self._kept_bytes = 0
-        self._kept: dict[tuple[bytes, int], RecordSet] = {}
+        self._cache_bytes = 0
+        self._cache: dict[tuple[bytes, int], RecordSet] = {}
         """Cached DNS records of services, by name and type."""
-        self._kept_keys: dict[tuple[str, bool], list[tuple[bytes, int]]] = {}
+        self._cache_keys: dict[tuple[str, bool], list[tuple[bytes, int]]] = {}
         """The DNS cache keys to invalidate for each `(service, sorted by distance)` pair."""
         catalog.on_listing.append(self._on_listing)
         catalog.on_round_trips.append(self._on_round_trips)
@@ -105,7 +105,7 @@ class Zone:
         except dns.QueryError as error:
             self._counters["serfmp.dns.malformed"] += 1
             return b"" if error.code is None else dns.error_answer(query, error.code)
-        records = self._kept.get((question.name, question.type))
+        records = self._cache.get((question.name, question.type))
         if records is None or not records.count or question.dns_class != dns.INTERNET or question.edns >> 16 & 0xFF:
             code, records = self._look_up(question)
             if not records.count:
@@ -235,7 +235,7 @@ class Zone:
     # --- services -----------------------------------------------------------------------------------------------------
 
     def _find_service(self, name: bytes, labels: Sequence[str], kind: int, *, is_near: bool) -> RecordSet | None:
-        records = self._kept.get((name, kind))
+        records = self._cache.get((name, kind))
         if records is None:
             service, tag = self._split_subject(labels)
             if service not in self._catalog.services:
@@ -247,7 +247,7 @@ class Zone:
             wanted = dns.SRV if kind == dns.ANY and _is_rfc_2782(labels) else kind
             records = self._service_records(name, service, listings, wanted, is_near=is_near)
             # Cache empty results too: computing them takes a pass over all instances.
-            self._keep((name, kind), records, is_near=is_near)
+            self._add_to_cache((name, kind), records, is_near=is_near)
         # The agent's view can become stale or current while the records are cached.
         if records.lack is Lack.INSTANCES or (
             records.lack is Lack.USABLE and not self._catalog.completeness.allows(Claim.NONE_USABLE)
@@ -265,7 +265,7 @@ class Zone:
             return RecordSet((), service=service)
         ordered = self._catalog.nearest_first(usable) if is_near else sorted(usable, key=attrgetter("order"))
         if kind == dns.SRV:
-            return self._encoder.locations(service, ordered, name, is_near=is_near)
+            return self._encoder.srv_records(service, ordered, name, is_near=is_near)
         return self._encoder.addresses(service, ordered, kind, is_near=is_near)
 
     def _split_subject(self, labels: Sequence[str]) -> tuple[str, str]:
@@ -278,14 +278,14 @@ class Zone:
                 return service, ".".join(labels[:start])
         return "", ""
 
-    def _keep(self, key: tuple[bytes, int], records: RecordSet, *, is_near: bool) -> None:
-        if self._kept_bytes + records.memory > KEPT_LIMIT:
-            self._kept.clear()
-            self._kept_keys.clear()
-            self._kept_bytes = 0
-        self._kept[key] = records
-        self._kept_keys.setdefault((records.service, is_near), []).append(key)
-        self._kept_bytes += records.memory
+    def _add_to_cache(self, key: tuple[bytes, int], records: RecordSet, *, is_near: bool) -> None:
+        if self._cache_bytes + records.memory > CACHE_LIMIT:
+            self._cache.clear()
+            self._cache_keys.clear()
+            self._cache_bytes = 0
+        self._cache[key] = records
+        self._cache_keys.setdefault((records.service, is_near), []).append(key)
+        self._cache_bytes += records.memory
 
     def _on_listing(self, key: InstanceKey, _listing: Listing | None) -> None:
         service, _, _ = key
@@ -298,12 +298,12 @@ class Zone:
             service = service.partition(".")[2]
 
     def _on_round_trips(self) -> None:
-        for service in [service for service, is_near in self._kept_keys if is_near]:
+        for service in [service for service, is_near in self._cache_keys if is_near]:
             self._drop(service, is_near=True)
 
     def _drop(self, service: str, *, is_near: bool) -> None:
-        for key in self._kept_keys.pop((service, is_near), ()):
-            self._kept_bytes -= self._kept.pop(key).memory
+        for key in self._cache_keys.pop((service, is_near), ()):
+            self._cache_bytes -= self._cache.pop(key).memory
 
 
 def _is_rfc_2782(labels: Sequence[str]) -> bool:

@@ -44,7 +44,7 @@ class Access:
         self._open = tokens.without_token(Entrance.HTTP)
         self.protects_reads = Purpose.READ not in self._open
 
-    def require_page(self, request: HttpRequest) -> None:
+    def require_safe_host_header(self, request: HttpRequest) -> None:
         """Check the `Host` header of a token-free endpoint, to prevent DNS rebinding.
 
         The check is unnecessary if reading the API requires a token.
@@ -77,7 +77,7 @@ class Access:
             text = "Only clients on loopback or a unix socket may register without the agent's register_token."
             raise RequestError(403, text)
 
-    def require_command(self, request: HttpRequest) -> None:
+    def require_control(self, request: HttpRequest) -> None:
         """Raise `RequestError` unless the client is local and may control the agent."""
         # Without rpc_auth no token would help, so the error must not ask for one.
         is_possible = Purpose.CONTROL in self._open | self._tokens.protected

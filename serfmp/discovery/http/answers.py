@@ -98,7 +98,7 @@ def require_members(catalog: Catalog) -> None:
         raise _unsure(catalog)
 
 
-def require_names(catalog: Catalog) -> None:
+def require_all_services(catalog: Catalog) -> None:
     """Raise `RequestError` (503) if the agent's list of services may be incomplete.
 
     Clients would treat any omitted service as deleted.
@@ -107,7 +107,7 @@ def require_names(catalog: Catalog) -> None:
         raise _unsure(catalog)
 
 
-def require_evidence(
+def require_trusted_if_empty(
     catalog: Catalog, service: str | None, body: bytes, matches: Callable[[Listing], object] | None = None
 ) -> bytes:
     """Return the service lookup result `body` unchanged.
@@ -115,7 +115,7 @@ def require_evidence(
     Raise `RequestError` (503) if the result is empty and the agent's data cannot be trusted. A `service` of None means
     all services.
     """
-    if body in _EMPTY and not catalog.may_deny(service, matches):
+    if body in _EMPTY and not catalog.trusts_empty_result(service, matches):
         raise _unsure(catalog)
     return body
 

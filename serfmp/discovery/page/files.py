@@ -28,7 +28,7 @@ _TYPES: Final = {
 }
 
 
-class PageFiles:
+class WebUiFiles:
     """Serves `/`, `/static/NAME` and `/page`. The web UI reads `/page` to learn whether it needs a token."""
 
     listed: Final = ("/", "/page")

@@ -127,7 +127,7 @@ class RolloutRoutes:
 
         poll()
 
-    def _tagged(self) -> list[str]:
+    def _orchestration_members(self) -> list[str]:
         members = (host.member for host in self._catalog.hosts.values())
         return [
             member.name for member in members if member.status is MemberStatus.ALIVE and has_orchestration(member.tags)
@@ -138,7 +138,7 @@ class RolloutRoutes:
         return [KnownMember(one.name, one.status.label, one.tags, one.record) for one in members]
 
     def _list(self, history: History) -> Procedure[tuple[_Fields, int]]:
-        tagged = self._tagged()
+        tagged = self._orchestration_members()
         gather = Survey(ListRuns(wants_last_runs=history is History.ALL, history=history), tagged)
         summaries = yield from status_queries.summarize_all(gather, history)
         problems = grouped(gather.refusals)
@@ -152,7 +152,7 @@ class RolloutRoutes:
         return {**fields, "releases": _describe_releases(gather.replies)}, len(tagged)
 
     def _show(self, rollout: str) -> Procedure[tuple[_Fields, int]]:
-        tagged = set(self._tagged())
+        tagged = set(self._orchestration_members())
         progress = self._followed.pop(rollout, None)
         if progress is None:
             try:

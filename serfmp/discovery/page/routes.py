@@ -15,7 +15,7 @@ from msgspec import convert, structs
 
 from serfmp.bound import Bound
 from serfmp.discovery.catalog import Catalog
-from serfmp.discovery.consul.kv import require_sure
+from serfmp.discovery.consul.kv import require_synced
 from serfmp.discovery.http.answers import QueryOptions, json_response, require_members, to_json
 from serfmp.discovery.http.shared_results import Deliver, SharedResults
 from serfmp.discovery.round_trips import NODES_PER_REQUEST
@@ -60,7 +60,7 @@ CHECKS_TIMEOUT: Final = 0.9
 """Seconds to wait for the worker to report its check results."""
 
 
-class PageRoutes:
+class WebUiRoutes:
     """The web UI's endpoints. Each takes the request and the rest of its path, and may raise `RequestError`."""
 
     def __init__(
@@ -123,7 +123,7 @@ class PageRoutes:
             for key, entry in sorted(self._values.items())
             if entry.value is not None
         ]
-        require_sure(self._catalog.values_doubt, is_empty=not rows, is_list=True)
+        require_synced(self._catalog.values_doubt, is_empty=not rows, is_list=True)
         return json_response(to_json({"values": rows}))
 
     def rollouts(self, request: HttpRequest, rollout: str) -> HttpResponse | Wait:
