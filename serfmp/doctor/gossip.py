@@ -55,7 +55,7 @@ MemberList = Mapping[str, tuple[str, int]]
 """Maps each node's name to its address and port."""
 
 
-class Place(NamedTuple):
+class NodeEndpoint(NamedTuple):
     """A node's name, address and port."""
 
     name: str
@@ -63,7 +63,7 @@ class Place(NamedTuple):
     port: int
 
 
-Target = Member | Place
+Target = Member | NodeEndpoint
 
 
 class FailureKind(Enum):

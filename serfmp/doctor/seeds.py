@@ -178,7 +178,7 @@ def _refuse_namesake(node: _Node, members: gossip.MemberList) -> None:
     endpoint = members.get(node.name)
     if endpoint is None or node.packet_format is None:
         return
-    if not gossip.ping([gossip.Place(node.name, *endpoint)], node.packet_format)[node.name].error:
+    if not gossip.ping([gossip.NodeEndpoint(node.name, *endpoint)], node.packet_format)[node.name].error:
         place = join_host_port(*endpoint)
         raise UserError(
             f"Cannot join the cluster: the member at {place} is also named '{node.name}'; "

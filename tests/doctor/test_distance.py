@@ -10,7 +10,7 @@ import pytest
 from serfmp.doctor import gossip
 from serfmp.doctor.distance import Distant, diagnose_round_trips, find_distant
 from serfmp.doctor.finding import Status
-from serfmp.doctor.gossip import Place, Reply
+from serfmp.doctor.gossip import NodeEndpoint, Reply
 from serfmp.wire.messages import Ack, decode_packet_message, encode
 from serfmp.wire.packet import PacketFormat
 from tests.harness import eventually
@@ -82,7 +82,7 @@ def answering_peer(ignored=0):
         thread = threading.Thread(target=answer)
         thread.start()
         try:
-            yield Place("peer", *sock.getsockname())
+            yield NodeEndpoint("peer", *sock.getsockname())
         finally:
             sock.sendto(b"", sock.getsockname())
             thread.join()
