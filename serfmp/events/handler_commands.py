@@ -108,12 +108,12 @@ class HandlerCommands:
             )
         last_event = self._last_events.get(row.id)
         shares_busy_lane = spec.queue.order is Order.AGENT and lanes.in_flight > 0
-        still_since = min(lanes.still_since(f"{kind} {row.id}") for kind in ("event", "query"))
+        stalled_since = min(lanes.stalled_since(f"{kind} {row.id}") for kind in ("event", "query"))
         if oldest and self._count_backlog(row.id).queued:  # a part submits the next of these when this run has ended
-            still_since = oldest.since
+            stalled_since = oldest.since
         return Facts(
             run=oldest,
-            still_since=still_since,
+            stalled_since=stalled_since,
             is_retrying=row.retrying > 0 or any(run.invocation.attempt for run in runs),
             would_wait=row.queued + row.running > 0 or shares_busy_lane,
             failures=list(history.failures.values()),

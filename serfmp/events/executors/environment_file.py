@@ -31,7 +31,7 @@ The unquoted alternative always matches, which prevents catastrophic backtrackin
 
 _EXPANSION: Final = r"(?<!\\)\$[A-Z_{(]"
 
-_DOUBTS: Final = (
+_WARNINGS: Final = (
     (
         "^[\"'\u2018\u2019\u201c\u201d\u201e]",
         "includes its quotation marks",
@@ -89,7 +89,7 @@ def _assign(text: str, variables: dict[bytes, bytes]) -> Iterator[tuple[int, str
                 yield at, f"{name} is not set, because its value requires shell expansion", remedy
                 continue
             yield at, f"$ is not expanded in the value of {name}", remedy
-        for sign, effect, remedy in _DOUBTS:
+        for sign, effect, remedy in _WARNINGS:
             if re.search(sign, plain):
                 yield at, f"the value of {name} {effect}", remedy
                 break

@@ -1,7 +1,7 @@
-"""Runs Python handlers in long-lived subprocesses, called hosts, that import a module once and serve many calls.
+"""Runs Python handlers in long-lived subprocesses that import a module once and serve many calls.
 
-This module starts those subprocesses and assigns each run to a `HostPool`. Events queued before a reload run the new
-code.
+This module starts those subprocesses and assigns each run to a `HandlerProcessPool`. Events queued before a reload
+run the new code.
 
 A result's `output` is the function's return value. Anything printed goes to `errors`.
 """
@@ -22,8 +22,8 @@ from serfmp.config.tokens import own_token
 from serfmp.events.executors import StartError
 from serfmp.events.executors.children import Children
 from serfmp.events.executors.environment_file import read_variables
-from serfmp.events.executors.python_host import HostProcess, Variables, frame
-from serfmp.events.executors.python_pool import HostPool, PythonRun
+from serfmp.events.executors.python_pool import HandlerProcessPool, PythonRun
+from serfmp.events.executors.python_process import HandlerProcess, Variables, frame
 from serfmp.events.executors.script import ScriptExecutor, rpc_address, start_error
 from serfmp.events.handlers.invocation import Invocation, Tick
 from serfmp.events.handlers.lanes import SLOTS
@@ -39,7 +39,7 @@ from serfmp.system.programs import StartClock
 from serfmp.system.scripts import Group
 from serfmp.wire.host_protocol import VERSION, Call, MemberRow, Setup
 
-IDLE_HOSTS: Final[Annotated[int, Bound("the one that has been idle longest exits")]] = 128
+IDLE_PROCESSES: Final[Annotated[int, Bound("the one that has been idle longest exits")]] = 128
 """Maximum number of idle Python handler processes per worker."""
 
 EARLY_STARTS: Final = 4
@@ -47,7 +47,7 @@ EARLY_STARTS: Final = 4
 
 
 class PythonExecutor:
-    """Runs a worker's Python handlers in pools of long-lived processes (hosts)."""
+    """Runs a worker's Python handlers in pools of long-lived processes."""
 
     def __init__(self, child: Child, children: Children, scripts: ScriptExecutor) -> None:
         self._child = child
@@ -55,7 +55,7 @@ class PythonExecutor:
         self._scripts = scripts
         self._clock = StartClock()
         self._files = BackgroundThread(child.loop, "environment files of hosts", SLOTS)
-        self._pools: dict[str, HostPool] = {}
+        self._pools: dict[str, HandlerProcessPool] = {}
         self._load_id: str | None = None
         self._modules: dict[str, LoadedModule] = {}
         self._removed: dict[str, LoadedModule] = {}
@@ -103,9 +103,9 @@ class PythonExecutor:
         if current is None or not _starts_early(current):
             return False
         pool = self._find_pool(current)
-        if pool.lacks_host(1) and not pool.had_turn:
-            return sum(len(other.hosts) for other in self._pools.values()) < IDLE_HOSTS
-        return bool(pool.file_reads) or any(host.is_starting for host in pool.hosts)
+        if pool.needs_process(1) and not pool.had_turn:
+            return sum(len(other.processes) for other in self._pools.values()) < IDLE_PROCESSES
+        return bool(pool.file_reads) or any(process.is_starting for process in pool.processes)
 
     def _follow_reload(self) -> None:
         config = self._child.config
@@ -120,10 +120,10 @@ class PythonExecutor:
         }
         self._handlers = {spec.identity: spec for module in self._modules.values() for spec in module.handlers}
 
-    def _find_pool(self, spec: HandlerSpec) -> HostPool:
+    def _find_pool(self, spec: HandlerSpec) -> HandlerProcessPool:
         key = _pool_key(spec)
         if key not in self._pools:
-            self._pools[key] = HostPool(self._child, self._start_host)
+            self._pools[key] = HandlerProcessPool(self._child, self._start_process)
         return self._pools[key]
 
     def _read(self, file: str, done: Callable[[Variables, str], None]) -> None:
@@ -133,7 +133,7 @@ class PythonExecutor:
 
         self._files.submit(partial(read_variables, file), finish)
 
-    def _on_variables(self, pool: HostPool, run: PythonRun, variables: Variables, error: str) -> None:
+    def _on_variables(self, pool: HandlerProcessPool, run: PythonRun, variables: Variables, error: str) -> None:
         pool.file_reads -= 1
         if variables is None:
             path = run.spec.run.environment_file.removeprefix("-")
@@ -143,22 +143,24 @@ class PythonExecutor:
             pool.submit_later(run)
 
     def _retire_surplus(self) -> None:
-        idle = [host for pool in self._pools.values() for host in pool.hosts if host.is_idle]
-        idle.sort(key=lambda host: host.used_at, reverse=True)
-        for host in idle[IDLE_HOSTS:]:
-            host.retire()
+        idle = [process for pool in self._pools.values() for process in pool.processes if process.is_idle]
+        idle.sort(key=lambda process: process.used_at, reverse=True)
+        for process in idle[IDLE_PROCESSES:]:
+            process.retire()
 
     def _start_early(self, specs: list[HandlerSpec]) -> None:
         """Pre-start processes for handlers whose first call cannot wait for their module's import."""
-        hosts = [host for pool in self._pools.values() for host in pool.hosts]
-        starting = sum(host.is_starting for host in hosts) + sum(pool.file_reads for pool in self._pools.values())
-        room = min(EARLY_STARTS - starting, IDLE_HOSTS - len(hosts))
+        processes = [process for pool in self._pools.values() for process in pool.processes]
+        starting = sum(process.is_starting for process in processes) + sum(
+            pool.file_reads for pool in self._pools.values()
+        )
+        room = min(EARLY_STARTS - starting, IDLE_PROCESSES - len(processes))
         # Equal checks of several services have one pool, and run at the same time.
         checks = Counter(spec.identity for spec in specs if not spec.patterns)
         # Otherwise a few handlers whose `env_file` is missing would take every turn.
         for spec in sorted(specs, key=lambda spec: self._find_pool(spec).had_turn):
             pool = self._find_pool(spec)
-            if room > 0 and pool.lacks_host(checks[spec.identity] or 1):
+            if room > 0 and pool.needs_process(checks[spec.identity] or 1):
                 room -= 1
                 pool.had_turn = True
                 if spec.run.environment_file:
@@ -167,13 +169,15 @@ class PythonExecutor:
                 else:
                     pool.start_early(spec, None)
 
-    def _on_early_variables(self, pool: HostPool, spec: HandlerSpec, variables: Variables, _error: str) -> None:
+    def _on_early_variables(
+        self, pool: HandlerProcessPool, spec: HandlerSpec, variables: Variables, _error: str
+    ) -> None:
         pool.file_reads -= 1
         # The first run reports a file that cannot be read.
         if variables is not None and self._handlers.get(spec.identity) == spec:
             pool.start_early(spec, variables)
 
-    def _start_host(self, spec: HandlerSpec, variables: Variables) -> HostProcess:
+    def _start_process(self, spec: HandlerSpec, variables: Variables) -> HandlerProcess:
         """Start a process to run this Python handler. Raise `ShortageError` or `StartError`."""
         self._follow_reload()
         self._retire_surplus()
@@ -185,7 +189,7 @@ class PythonExecutor:
         environment = self._scripts.environment(spec, additions, variables)
         title = name if policy.shares_host else spec.title
         command = [*interpreter_command("serfmp.handlers.host", VERSION, module.interpreter), title]  # for `ps`
-        # The host applies the limit of CPU time to each call.
+        # The handler process applies the limit of CPU time to each call.
         limits = replace(policy.limits, cpu_seconds=0)
 
         def spawn(channel: int, output: int) -> Group:
@@ -194,16 +198,16 @@ class PythonExecutor:
 
         child.loop.call_before_wait(spawner.restore_oom_score)
         try:
-            host = HostProcess(child, self._clock, title, policy, _choose_nice(spec, module), variables, spawn)
+            process = HandlerProcess(child, self._clock, title, policy, _choose_nice(spec, module), variables, spawn)
         except OSError as error:
             raise start_error(error) from None
-        self._children.watch(host.group, host.on_exit)
+        self._children.watch(process.group, process.on_exit)
         # The handler's `nice` begins after the import. On a busy machine it would push that past `import_timeout`.
-        host.group.add_nice(-child.added_nice)
+        process.group.add_nice(-child.added_nice)
         address, token = rpc_address(config), own_token(config)
         setup: Setup = (name, module.code, address, token, policy.limits.cpu_seconds, policy.max_memory)
-        host.send(frame(setup))  # if it has died already, its exit ends the import
-        return host
+        process.send(frame(setup))  # if it has died already, its exit ends the import
+        return process
 
 
 def _action(spec: HandlerSpec) -> PythonCall:

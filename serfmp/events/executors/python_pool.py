@@ -1,15 +1,15 @@
-"""A pool of processes (*hosts*) that serves the calls of one Python handler or module.
+"""A pool of processes that serves the calls of one Python handler or module.
 
-An event or query handler has at most `concurrency` hosts, including hosts that are still shutting down. So with a
-concurrency of 1, all calls share the same globals, and a replacement host can reuse its predecessor's port or lock.
+An event or query handler has at most `concurrency` processes, including those that are still shutting down. So with a
+concurrency of 1, all calls share the same globals, and a replacement process can reuse its predecessor's port or lock.
 
-If a host dies during a call, the run fails, and is repeated only if the handler sets `retries`. If an import fails, so
-does the oldest waiting run.
+If a process dies during a call, the run fails, and is repeated only if the handler sets `retries`. If an import fails,
+so does the oldest waiting run.
 
-A host is replaced after a reload, when its `env_file` changes, or on reaching `max_runs`, `max_memory` or
-`max_failures`. Retries also get a new host, because a library may cache a dead connection. Extra hosts started under
-load exit after `SPARE_TIME` idle seconds. Pools that serve queries are exempt from this timeout, because queries would
-expire while new hosts start.
+A process is replaced after a reload, when its `env_file` changes, or on reaching `max_runs`, `max_memory` or
+`max_failures`. Retries also get a new process, because a library may cache a dead connection. Extra processes started
+under load exit after `SPARE_TIME` idle seconds. Pools that serve queries are exempt from this timeout, because queries
+would expire while new processes start.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from serfmp.events.handlers.lanes import SLOTS
 from serfmp.events.handlers.results import Result, last_errors
 
 if TYPE_CHECKING:
-    from serfmp.events.executors.python_host import HostProcess, Interruption, Variables
+    from serfmp.events.executors.python_process import HandlerProcess, Interruption, Variables
     from serfmp.events.handlers.invocation import Invocation
     from serfmp.model.handler_specs import HandlerSpec
     from serfmp.process.child import Child
@@ -50,7 +50,7 @@ class PythonRun(PreparedRun):
 
     def __init__(
         self,
-        pool: HostPool,
+        pool: HandlerProcessPool,
         spec: HandlerSpec,
         invocation: Invocation,
         message: bytes,
@@ -64,7 +64,7 @@ class PythonRun(PreparedRun):
         self.output_limit = output_limit
         self.variables: Variables = None
         self.pid = 0
-        self.host: HostProcess | None = None
+        self.process: HandlerProcess | None = None
         self.is_withdrawn = False
         self.not_before = pool.clock() if invocation.attempt else 0.0
         """Only a process started at or after this time may take the call, so retries get fresh processes."""
@@ -75,9 +75,9 @@ class PythonRun(PreparedRun):
         self._result: Result | None = None
         """The call's result, saved because the handler process may be reused before this call's subprocesses exit."""
 
-    def begin(self, host: HostProcess) -> None:
+    def begin(self, process: HandlerProcess) -> None:
         """Record that the call was sent to this handler process, and run the `on_begin` callbacks."""
-        self.host, self.pid, self.message = host, host.group.pid, b""
+        self.process, self.pid, self.message = process, process.group.pid, b""
         callbacks, self.on_begin = self.on_begin, None
         for callback in callbacks or ():
             callback()
@@ -99,39 +99,39 @@ class PythonRun(PreparedRun):
 
     def progress(self) -> Result:
         """Return the call's output and elapsed time so far."""
-        return self._result or (self.host.progress() if self.host else Result())
+        return self._result or (self.process.progress() if self.process else Result())
 
     def is_suspended(self) -> bool:
         """Return whether a signal has suspended the handler process or one of its subprocesses."""
-        return self.host is not None and self.host.group.is_suspended()
+        return self.process is not None and self.process.group.is_suspended()
 
     def stop(self, grace: float, reason: str, /) -> None:
         """Raise `Interrupted` in the handler function and terminate its subprocesses; kill after `grace` seconds."""
-        if self.host is None:
+        if self.process is None:
             self._pool.withdraw(self, "stopped while waiting for a handler process")
         elif self._result is None:
             # Checks log only changes of their state.
             text = "" if self.invocation.cause.tick else f"Script '{self.spec.title}' {reason}"
-            self._interruption, self._kills_at = self.host.interrupt(grace, text), self._pool.clock() + grace
+            self._interruption, self._kills_at = self.process.interrupt(grace, text), self._pool.clock() + grace
 
     def _warn(self, text: str) -> None:
         if not self.invocation.cause.tick:
             self._pool.child.log("WARN", "agent", f"Script '{self.spec.title}' {text}")
 
 
-class HostPool:
-    """Assigns Python handler calls to a pool of processes, called hosts.
+class HandlerProcessPool:
+    """Assigns Python handler calls to a pool of processes.
 
-    The constructor takes a `start_host(spec, variables)` callback, which must start a process or raise `ShortageError`
-    or `StartError`.
+    The constructor takes a `start_process(spec, variables)` callback, which must start a process or raise
+    `ShortageError` or `StartError`.
     """
 
-    def __init__(self, child: Child, start_host: Callable[[HandlerSpec, Variables], HostProcess]) -> None:
+    def __init__(self, child: Child, start_process: Callable[[HandlerSpec, Variables], HandlerProcess]) -> None:
         self.child = child
         self._loop = child.loop
         self.clock = child.loop.clock
-        self._start_host = start_host
-        self.hosts: list[HostProcess] = []
+        self._start_process = start_process
+        self.processes: list[HandlerProcess] = []
         """The pool's processes that have not exited, oldest first."""
         self.file_reads = 0
         """Number of `env_file` reads in progress, for runs or for pre-starting processes."""
@@ -148,12 +148,12 @@ class HostPool:
     @property
     def is_unused(self) -> bool:
         """Whether the pool has neither processes nor pending runs."""
-        return not (self.hosts or self._waiting or self.file_reads)
+        return not (self.processes or self._waiting or self.file_reads)
 
     def submit(self, run: PythonRun) -> None:
         """Send a run to an idle process, or queue it. Raise `ShortageError` or `StartError` if spawning fails."""
-        # Nearly all calls find an idle host, and the dispatcher has just looked at their deadline.
-        if not self._waiting and (host := self._find_host(run)) and self._give(run, host):
+        # Nearly all calls find an idle process, and the dispatcher has just looked at their deadline.
+        if not self._waiting and (process := self._find_process(run)) and self._give(run, process):
             return
         self._waiting.append(run)
         try:
@@ -184,10 +184,10 @@ class HostPool:
         Also try again to start processes that a resource shortage had blocked.
         """
         self._is_wanted = is_wanted
-        for host in self.hosts:
-            is_needed = host.load_id == self.child.config.load_id and (is_wanted or self._waiting)
-            if not is_needed and (host.is_idle or host.is_starting):
-                host.retire()
+        for process in self.processes:
+            is_needed = process.load_id == self.child.config.load_id and (is_wanted or self._waiting)
+            if not is_needed and (process.is_idle or process.is_starting):
+                process.retire()
         for run in [run for run in self._waiting if self._has_expired(run)]:
             self.withdraw(run, _EXPIRED)
         self._go_on()
@@ -201,26 +201,26 @@ class HostPool:
         if self.gets_queries:
             return
         now = self.clock()
-        for host in [host for host in self.hosts if not host.is_retired][kept:]:
-            if host.is_idle and now - host.used_at >= SPARE_TIME:
-                if host.has_background_work():
-                    host.used_at = now
+        for process in [process for process in self.processes if not process.is_retired][kept:]:
+            if process.is_idle and now - process.used_at >= SPARE_TIME:
+                if process.has_background_work():
+                    process.used_at = now
                 else:
-                    host.retire()
+                    process.retire()
 
-    def lacks_host(self, count: int) -> bool:
+    def needs_process(self, count: int) -> bool:
         """Return whether another process should be started now to reach `count` processes."""
-        return len(self.hosts) + self.file_reads < count and self.clock() >= self._early_after
+        return len(self.processes) + self.file_reads < count and self.clock() >= self._early_after
 
     def start_early(self, spec: HandlerSpec, variables: Variables) -> None:
         """Start a handler process before any run needs it."""
-        if self._is_wanted and len(self.hosts) < _capacity(spec):
+        if self._is_wanted and len(self.processes) < _capacity(spec):
             try:
-                self._add_host(spec, variables)
+                self._add_process(spec, variables)
             except (ShortageError, StartError):  # the first run reports it
                 self._early_after = self.clock() + EARLY_PAUSE
 
-    # --- giving calls to hosts ----------------------------------------------------------------------------------------
+    # --- giving calls to processes ------------------------------------------------------------------------------------
 
     def _go_on(self) -> None:
         while self._waiting:
@@ -236,70 +236,70 @@ class HostPool:
     def _dispatch(self) -> None:
         while self._waiting:
             run = self._waiting[0]
-            host = self._find_host(run)
+            process = self._find_process(run)
             if self._has_expired(run):
                 self.withdraw(run, _EXPIRED)
-            elif host is None:
-                self._provide_hosts(run)
+            elif process is None:
+                self._provide_processes(run)
                 return
-            elif self._give(run, host):
+            elif self._give(run, process):
                 self._waiting.popleft()
 
-    def _give(self, run: PythonRun, host: HostProcess) -> bool:
+    def _give(self, run: PythonRun, process: HandlerProcess) -> bool:
         """Send a call to an idle handler process. Return False if the process has exited."""
-        if not host.send(run.message):
-            host.retire()
+        if not process.send(run.message):
+            process.retire()
             return False
-        host.begin(run.spec.title, run.output_limit, partial(self._on_result, host, run))
-        run.begin(host)
+        process.begin(run.spec.title, run.output_limit, partial(self._on_result, process, run))
+        run.begin(process)
         return True
 
-    def _find_host(self, run: PythonRun) -> HostProcess | None:
-        for host in self.hosts:
-            if host.is_idle and self._fits(host, run):
-                return host
+    def _find_process(self, run: PythonRun) -> HandlerProcess | None:
+        for process in self.processes:
+            if process.is_idle and self._fits(process, run):
+                return process
         return None
 
-    def _fits(self, host: HostProcess, run: PythonRun) -> bool:
-        is_current = host.load_id == self.child.config.load_id and host.variables == run.variables
-        return is_current and host.started_at >= run.not_before
+    def _fits(self, process: HandlerProcess, run: PythonRun) -> bool:
+        is_current = process.load_id == self.child.config.load_id and process.variables == run.variables
+        return is_current and process.started_at >= run.not_before
 
     def _has_expired(self, run: PythonRun) -> bool:
         return 0.0 < run.invocation.cause.deadline < self.clock()
 
-    def _provide_hosts(self, first: PythonRun) -> None:
+    def _provide_processes(self, first: PythonRun) -> None:
         """Start processes for the waiting runs, up to the limit. `first` is a run that no idle process can take."""
-        missing = len(self._waiting) - sum(host.is_starting for host in self.hosts)
+        missing = len(self._waiting) - sum(process.is_starting for process in self.processes)
         if missing <= 0:
             return
-        for host in self.hosts:
-            if host.is_idle:
-                host.retire()
+        for process in self.processes:
+            if process.is_idle:
+                process.retire()
         if self._pause is None:
-            for _ in range(min(missing, _capacity(first.spec) - len(self.hosts))):
-                self._add_host(first.spec, first.variables)
+            for _ in range(min(missing, _capacity(first.spec) - len(self.processes))):
+                self._add_process(first.spec, first.variables)
 
-    def _add_host(self, spec: HandlerSpec, variables: Variables) -> None:
-        host = self._start_host(spec, variables)
-        self.hosts.append(host)
-        host.await_import(partial(self._on_import, host, spec), partial(self._on_gone, host))
+    def _add_process(self, spec: HandlerSpec, variables: Variables) -> None:
+        process = self._start_process(spec, variables)
+        self.processes.append(process)
+        process.await_import(partial(self._on_import, process, spec), partial(self._on_gone, process))
 
-    # --- what hosts report --------------------------------------------------------------------------------------------
+    # --- what processes report ----------------------------------------------------------------------------------------
 
-    def _on_import(self, host: HostProcess, spec: HandlerSpec, result: Result) -> None:
+    def _on_import(self, process: HandlerProcess, spec: HandlerSpec, result: Result) -> None:
         if result.reason:
-            host.retire()
+            process.retire()
             self._early_after = self.clock() + EARLY_PAUSE
             if self._pause is None:
                 self._pause = self._loop.call_later(IMPORT_PAUSE, self._end_pause)
-            if self._waiting and self._fits(host, self._waiting[0]):
+            if self._waiting and self._fits(process, self._waiting[0]):
                 self._waiting.popleft().end(result)
             else:
                 output = last_errors(spec, result).decode(errors="replace")
                 self.child.log(
                     "WARN",
                     "agent",
-                    f"Handler process for '{host.title}' failed to start: {result.reason}\n{output}".strip(),
+                    f"Handler process for '{process.title}' failed to start: {result.reason}\n{output}".strip(),
                 )
         self._go_on()
 
@@ -307,24 +307,24 @@ class HostPool:
         self._pause = None
         self._go_on()
 
-    def _on_result(self, host: HostProcess, run: PythonRun, result: Result) -> None:
+    def _on_result(self, process: HandlerProcess, run: PythonRun, result: Result) -> None:
         policy, handler = run.spec.run, run.spec.identity
         if result.code or result.failure or result.signal:
-            host.failures[handler] += 1
+            process.failures[handler] += 1
             # The worker repeats the run of a value until it succeeds, each time as a first attempt.
-            if host.failures[handler] == policy.max_failures or run.invocation.cause.kind == "value":
-                host.retire()
-        elif host.failures:
-            host.failures.pop(handler, None)
-        if host.runs == policy.max_runs:
-            host.retire()
+            if process.failures[handler] == policy.max_failures or run.invocation.cause.kind == "value":
+                process.retire()
+        elif process.failures:
+            process.failures.pop(handler, None)
+        if process.runs == policy.max_runs:
+            process.retire()
         run.end(result)
         if self._waiting:
             self._go_on()
 
-    def _on_gone(self, host: HostProcess, was_retired: bool) -> None:
-        self.hosts.remove(host)
-        if not (was_retired or host.runs):
+    def _on_gone(self, process: HandlerProcess, was_retired: bool) -> None:
+        self.processes.remove(process)
+        if not (was_retired or process.runs):
             self._early_after = self.clock() + EARLY_PAUSE
         self._go_on()
 

@@ -23,7 +23,7 @@ from serfmp.events.executors import StartError
 from serfmp.events.executors.script import start_error
 from serfmp.events.executors.script_input import script_input
 from serfmp.events.handlers.invocation import Invocation
-from serfmp.events.handlers.results import CANCELLED, Fate, Result
+from serfmp.events.handlers.results import CANCELLED, Disposition, Result
 from serfmp.model.handler_specs import HandlerSpec, Task
 from serfmp.process.child import Child
 from serfmp.system.polling import READ, WRITE
@@ -41,8 +41,10 @@ FOLLOW_ATTEMPTS: Final = 60
 The attempts are `FOLLOW_PAUSE` seconds apart.
 """
 
-_UNKNOWN: Final = Result(error=NO_RESULT, fate=Fate.UNKNOWN)
-_GOES_ON: Final = Result(error="the task is still running; see: journalctl -u 'serfmp-tasks@*'", fate=Fate.GOES_ON)
+_UNKNOWN: Final = Result(error=NO_RESULT, disposition=Disposition.UNKNOWN)
+_DETACHED: Final = Result(
+    error="the task is still running; see: journalctl -u 'serfmp-tasks@*'", disposition=Disposition.DETACHED
+)
 
 
 class TaskExecutor:
@@ -118,8 +120,8 @@ class TaskRun:
         """Disconnect from the task and leave it running, because the agent is stopping."""
         if not self.is_answered:
             # The server drops a call without an ID that still waits for its turn.
-            end = _GOES_ON if self.pid or self.has_id else CANCELLED
-            self._result = replace(self._result, error=end.error, fate=end.fate)
+            end = _DETACHED if self.pid or self.has_id else CANCELLED
+            self._result = replace(self._result, error=end.error, disposition=end.disposition)
         self._end()
 
     def _send(self) -> None:
@@ -160,7 +162,7 @@ class TaskRun:
         )
         self.is_answered = report.code is not None or bool(report.error)
         if self.is_answered and not report.is_unknown:
-            self._result = result = replace(result, fate=Fate.ENDED)
+            self._result = result = replace(result, disposition=Disposition.ENDED)
         if (code := report.code) is not None:
             self._result = replace(result, code=code if code >= 0 else None, signal=max(0, -code), error="")
 

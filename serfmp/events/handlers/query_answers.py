@@ -19,7 +19,7 @@ from typing import Annotated, Final
 from serfmp.bound import Bound
 from serfmp.events.handlers.invocation import Invocation
 from serfmp.events.handlers.query_tally import QueryTally
-from serfmp.events.handlers.results import Fate, Result, last_errors
+from serfmp.events.handlers.results import Disposition, Result, last_errors
 from serfmp.model.handler_specs import HandlerSpec
 from serfmp.model.requests import FailureRequest, RespondRequest
 from serfmp.process.detector_channel import DetectorChannel
@@ -48,7 +48,7 @@ class QueryAnswers:
         if query is None:
             return
         if result.reason:
-            may_continue = result.fate in {Fate.GOES_ON, Fate.UNKNOWN}
+            may_continue = result.disposition in {Disposition.DETACHED, Disposition.UNKNOWN}
             self.on_failure(invocation, failure_report(invocation.spec, result), may_continue=may_continue)
         elif invocation.cause.named_runs is not None:
             if outcome := self._tally.add_success(invocation, result.output):
@@ -101,7 +101,7 @@ class QueryAnswers:
 def failure_report(spec: HandlerSpec, result: Result) -> bytes:
     """Describe a failed run in text that is safe to send to other members."""
     if not spec.run.report_errors:
-        if result.fate in {Fate.GOES_ON, Fate.UNKNOWN}:
+        if result.disposition in {Disposition.DETACHED, Disposition.UNKNOWN}:
             return b"the task's result is unknown"
         return b"the script could not be started" if result.error else result.reason.encode()
     errors = last_errors(spec, result)

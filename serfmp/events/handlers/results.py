@@ -27,7 +27,7 @@ TRACEBACK_TAIL: Final = 2048
 _SIGKILL: Final = 9
 
 
-class Fate(IntEnum):
+class Disposition(IntEnum):
     """What became of a handler run."""
 
     ENDED = 0
@@ -35,7 +35,7 @@ class Fate(IntEnum):
     """The run was cancelled before it started."""
     DROPPED = 2
     """The run never started, because the queue was full."""
-    GOES_ON = 3
+    DETACHED = 3
     """The handler runs outside the agent (`task` option), and continues after shutdown."""
     UNKNOWN = 4
     """The handler ran outside the agent (`task` option), and reported no result."""
@@ -65,7 +65,7 @@ class Result(msgspec.Struct, frozen=True):
     """A reason that replaces the exit status, such as `raised KeyError`. It contains no message from the handler."""
     was_refused: bool = False
     """Whether a TCP or HTTP check failed with "connection refused"."""
-    fate: Fate = Fate.ENDED
+    disposition: Disposition = Disposition.ENDED
     survivors: tuple[int, ...] = ()
     """The pids of a stopped run's processes that survived SIGKILL."""
 
@@ -97,7 +97,7 @@ class Result(msgspec.Struct, frozen=True):
         return status if self.signal or self.code or self.failure else ""
 
 
-CANCELLED: Final = Result(error="cancelled before it started", fate=Fate.CANCELLED)
+CANCELLED: Final = Result(error="cancelled before it started", disposition=Disposition.CANCELLED)
 
 
 def log_lines(spec: HandlerSpec, event: str, result: Result, *, wants_tail: bool = False) -> Iterator[tuple[str, str]]:
@@ -114,7 +114,7 @@ def log_lines(spec: HandlerSpec, event: str, result: Result, *, wants_tail: bool
         yield "DEBUG", f"Event '{event}' script output: {result.output.decode(errors='surrogateescape')}"
     if result.errors:
         yield "DEBUG", f"Event '{event}' script errors: {result.errors.decode(errors='surrogateescape')}"
-    if result.fate is Fate.GOES_ON:
+    if result.disposition is Disposition.DETACHED:
         yield "INFO", f"Script '{script}' is still running as the agent exits: {result.error}"
     elif result.reason:
         yield "ERR", f"Error invoking script '{script}': {result.reason}"

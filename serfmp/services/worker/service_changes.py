@@ -21,7 +21,7 @@ from serfmp.bound import Bound
 from serfmp.errors import UserError
 from serfmp.events.handlers.invocation import Job
 from serfmp.events.handlers.ledger import note_size
-from serfmp.events.handlers.results import Fate, Result
+from serfmp.events.handlers.results import Disposition, Result
 from serfmp.events.part import WorkerAccess, WorkerPart
 from serfmp.model.doubt import COMPLETENESS_TABLE, LOST_TABLE, Completeness, LostMember
 from serfmp.model.events import EventKind, MembersChanged, ServiceChanged, ServiceInstances
@@ -225,7 +225,7 @@ class ServiceChanges(WorkerPart):
         watcher.unfinished.discard(event.name)
         if self._watchers.get(watcher.spec.identity) is not watcher or not watcher.spec.runs(event):  # a reload
             return
-        if result.fate is not Fate.DROPPED:
+        if result.disposition is not Disposition.DROPPED:
             self._record(watcher, event)
         self._plan([event.name])
 

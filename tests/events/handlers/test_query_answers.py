@@ -7,7 +7,7 @@ import pytest
 from serfmp.config.handlers import parse_handlers
 from serfmp.events.handlers.invocation import create_cause, create_invocation
 from serfmp.events.handlers.query_answers import QueryAnswers
-from serfmp.events.handlers.results import Fate, Result
+from serfmp.events.handlers.results import Disposition, Result
 from serfmp.model.events import QueryReceived
 from serfmp.model.requests import FailureRequest, RespondRequest
 
@@ -20,8 +20,8 @@ SILENT, LOUD = Result(code=0), Result(code=0, output=b"fine")
         ([LOUD, SILENT], RespondRequest(7, 70, b"fine", 0)),
         ([SILENT, LOUD], RespondRequest(7, 70, b"fine", 0)),
         ([LOUD, Result(code=3)], FailureRequest(7, 70, b"failed exit status 3")),
-        ([Result(error="still running", fate=Fate.GOES_ON)], FailureRequest(7, 70, b"lost")),
-        ([Result(error="no result", fate=Fate.UNKNOWN)], FailureRequest(7, 70, b"lost")),
+        ([Result(error="still running", disposition=Disposition.DETACHED)], FailureRequest(7, 70, b"lost")),
+        ([Result(error="no result", disposition=Disposition.UNKNOWN)], FailureRequest(7, 70, b"lost")),
     ],
 )
 def test_the_results_of_all_named_handlers_become_one_outcome(results, outcome):

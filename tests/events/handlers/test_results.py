@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from serfmp.events.handlers.query_answers import failure_report
-from serfmp.events.handlers.results import Fate, Result, log_lines
+from serfmp.events.handlers.results import Disposition, Result, log_lines
 from serfmp.model.run_policy import RunPolicy
 from tests.events.samples import invocation
 
@@ -27,9 +27,12 @@ def test_the_reason_of_a_failure_has_serfs_words(result: Result, reason: str) ->
     assert result.reason == reason
 
 
-@pytest.mark.parametrize("fate", [Fate.GOES_ON, Fate.UNKNOWN])
-def test_other_members_are_not_told_that_a_task_without_a_result_never_started(fate):
-    assert failure_report(invocation().spec, Result(error="private", fate=fate)) == b"the task's result is unknown"
+@pytest.mark.parametrize("disposition", [Disposition.DETACHED, Disposition.UNKNOWN])
+def test_other_members_are_not_told_that_a_task_without_a_result_never_started(disposition):
+    assert (
+        failure_report(invocation().spec, Result(error="private", disposition=disposition))
+        == b"the task's result is unknown"
+    )
 
 
 def test_the_log_has_the_output_even_if_it_is_empty_and_the_failure_after_it() -> None:

@@ -1,11 +1,13 @@
-"""Lets a worker control one process that runs Python handlers (a *host*).
+"""Lets a worker control one process that runs Python handlers (a *handler process*).
 
-A host is starting, idle or running a call. To shut a host down, the worker closes the socket, then kills the process if
-necessary. After any exit, subprocesses left in the host's process group get SIGTERM, and SIGKILL after `grace` seconds.
+A handler process is starting, idle or running a call. To shut it down, the worker closes the socket, then kills the
+process if necessary. After any exit, subprocesses left in its process group get SIGTERM, and SIGKILL after `grace`
+seconds.
 
-When a call times out or is cancelled, the worker signals only the host and the subprocesses that this call started. The
-signal raises an exception, which may leave objects inconsistent, so the host is normally shut down afterwards. The host
-keeps running only if it is shared with other handlers, or still has subprocesses or asyncio tasks from earlier calls.
+When a call times out or is cancelled, the worker signals only the handler process and the subprocesses that this call
+started. The signal raises an exception, which may leave objects inconsistent, so the handler process is normally shut
+down afterwards. It keeps running only if it is shared with other handlers, or still has subprocesses or asyncio tasks
+from earlier calls.
 """
 
 from __future__ import annotations
@@ -70,11 +72,11 @@ _GARBAGE: Final = "it wrote to the file descriptor that its handler process uses
 class Interruption(msgspec.Struct):
     """The interruption of one handler call. Only subprocesses started between `since` and `until` are stopped."""
 
-    host: Group
+    group: Group
     since: Moment
     reason: str
     """Why the call is interrupted, as a prefix for log lines; empty to log nothing."""
-    spares_host: bool = False
+    keeps_process: bool = False
     until: Moment | None = None
     """When the next handler call began, if any. Later subprocesses are left running."""
     programs: list[Program] = []
@@ -82,7 +84,7 @@ class Interruption(msgspec.Struct):
 
     def find_programs(self) -> list[Program]:
         """Scan for the interrupted call's subprocesses, store them in `programs`, and return them."""
-        self.programs = list(filter(self.includes, list_programs(self.host, self.programs)))
+        self.programs = list(filter(self.includes, list_programs(self.group, self.programs)))
         return self.programs
 
     def exists(self) -> bool:
@@ -100,11 +102,11 @@ class Interruption(msgspec.Struct):
 
     def is_survived(self, flags: int) -> bool:
         """Return whether the interrupted handler process can be reused. `flags` comes from that process's reply."""
-        # Without the first flag the signal came after the call, and may be ending the host.
-        return bool(flags & WAS_INTERRUPTED and (self.spares_host or flags & HAS_TASKS))
+        # Without the first flag the signal came after the call, and may be ending the handler process.
+        return bool(flags & WAS_INTERRUPTED and (self.keeps_process or flags & HAS_TASKS))
 
 
-class HostProcess:
+class HandlerProcess:
     """A process that runs Python handlers, started by `spawn(channel, pipe)`. The constructor may raise `OSError`."""
 
     def __init__(
@@ -171,7 +173,7 @@ class HostProcess:
 
         Return False if the process has exited and certainly received nothing. True does not guarantee delivery.
         """
-        # Before the host can start a program for this call.
+        # Before the handler process can start a program for this call.
         began = self._clock.read()
         try:
             sent = self._socket.send(message)
@@ -207,8 +209,8 @@ class HostProcess:
             started = interruption.programs = list(filter(interruption.includes, programs))
             # A process pool that loses a worker is broken for all later calls.
             breaks_pool = any(program.is_worker for program in started)
-            interruption.spares_host = self._policy.shares_host or (len(started) < len(programs) and not breaks_pool)
-            # The host first: otherwise the function could see its program end, and go on to its next step.
+            interruption.keeps_process = self._policy.shares_host or (len(started) < len(programs) and not breaks_pool)
+            # The handler process first: otherwise the function could see its program end, and go on to its next step.
             self._log_signal(interruption, terminate_host(self.group))
             signal_programs(started, kills=False)
             self._kills_at = self._loop.clock() + grace if started else self._kills_at
@@ -273,7 +275,7 @@ class HostProcess:
 
     def _kill_call(self, interruption: Interruption) -> None:
         if self._interruption is interruption and self._on_reply is not None:
-            interruption.spares_host = False
+            interruption.keeps_process = False
             self.group.kill_first()
 
     def _kill(self) -> None:
@@ -333,7 +335,7 @@ class HostProcess:
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
         except BlockingIOError:
             return
-        except OSError:  # the exit of the host ends its call
+        except OSError:  # the exit of the handler process ends its call
             self._unsent = memoryview(b"")
 
     def _read(self) -> bool:
