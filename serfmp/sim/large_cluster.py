@@ -287,14 +287,14 @@ class LargeCluster(Cluster):
     def _arrive(self, target: SimulatedHost, delay: float, parts: tuple[bytes, ...], source: Endpoint) -> None:
         known, arrive = self._user_events.setdefault(target, set()), super()._arrive
 
-        def drop_copies() -> None:
+        def drop_duplicates() -> None:
             new = tuple(part for part in parts if part not in known)
             if new:
                 known.update(part for part in new if part.startswith(_USER_EVENT))
                 arrive(target, 0.0, new, source)
 
         if any(part.startswith(_USER_EVENT) for part in parts):
-            self.scheduler.after(delay, drop_copies)
+            self.scheduler.after(delay, drop_duplicates)
         else:
             arrive(target, delay, parts, source)
 

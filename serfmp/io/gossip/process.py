@@ -20,8 +20,8 @@ from serfmp.bound import Bound
 from serfmp.config.interfaces import ANY_HOSTS
 from serfmp.io.gossip.ack_responder import AckResponder
 from serfmp.io.gossip.batches import PacketBatches
-from serfmp.io.gossip.copies import CopyFilter
 from serfmp.io.gossip.detector_feed import DetectorFeed
+from serfmp.io.gossip.duplicates import DuplicateFilter
 from serfmp.io.gossip.refusals import PERIOD, AllowedSources, RefusalLog
 from serfmp.io.gossip.resolver import resolve
 from serfmp.io.gossip.streams import Streams
@@ -98,7 +98,7 @@ class GossipProcess:
         self._batches = PacketBatches(self._loop, self._feed.send)
         self._new_acks: list[tuple[str, int, bytes]] = []
         """Host, port and message of each unsent ack. Sending them in batches of 64 saves 20% CPU."""
-        self._copies = CopyFilter(child.metrics)
+        self._duplicates = DuplicateFilter(child.metrics)
         self._pending: deque[tuple[Received, PendingPacket]] = deque()
         """Packets that are being decompressed."""
         self._fences: list[int] = []
@@ -197,7 +197,7 @@ class GossipProcess:
         if ack is not None:
             self._new_acks.append(ack)
             messages = messages[1:]
-        new = self._copies.drop_copies(messages)
+        new = self._duplicates.drop_duplicates(messages)
         if new:
             self._batches.add((host, port, arrival, is_exact, new))
 
@@ -237,7 +237,7 @@ class GossipProcess:
         self._network = self._loop.add_socket(network, self._on_message)
         self._fences.clear()
         # The new detector may not have the messages that its predecessor had.
-        self._copies = CopyFilter(self._child.metrics)
+        self._duplicates = DuplicateFilter(self._child.metrics)
         self._feed.connect(generation)
         self._streams.repeat_unanswered()
 
@@ -251,14 +251,14 @@ class GossipProcess:
     def _handle(self, frame: frames.Frame) -> None:
         match frame:
             case frames.Transmit(handled, packets, settled, revoked):
-                self._copies.settle(settled, revoked)
+                self._duplicates.settle(settled, revoked)
                 self._feed.handled(handled)
                 if not self._is_reading and self._feed.room:
                     self._is_reading = True
                     self._loop.change(self._udp, READ)
                 self._transmit(packets)
                 if settled:
-                    self._batches.drop(self._copies.settled)
+                    self._batches.drop(self._duplicates.settled)
             case frames.Reconfigure(fields) if self._keyring is not None:
                 # The supervisor's copy of this frame is not used: it may arrive after a later change.
                 self._keyring.replace(self._child.config.changed(fields).keys)
@@ -304,7 +304,7 @@ class GossipProcess:
             key = checksum, tuple(messages)
             datagrams = sealed.get(key)
             if datagrams is None:
-                self._copies.note_sent(messages)
+                self._duplicates.note_sent(messages)
                 compress = compressible > 0 and self._is_worth_compressing(messages)
                 compressible -= compress
                 datagrams = seal_packet(messages, checksum, self._format if compress else self._uncompressed)

@@ -26,8 +26,8 @@ from serfmp.io.monitor.metrics_http import MetricsServer, Page
 from serfmp.io.monitor.monitor_state import MonitorState
 from serfmp.io.monitor.process_usage import ProcessStatus
 from serfmp.io.monitor.prometheus import Family
-from serfmp.io.monitor.server_name import ServerName
-from serfmp.io.rpc.agent_copy import AgentCopy
+from serfmp.io.monitor.sink_resolver import SinkResolver
+from serfmp.io.rpc.detector_replica import DetectorReplica
 from serfmp.model.doubt import describe_unsynchronized
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.services.instances import Instance, ServiceState, read_instances
@@ -57,7 +57,7 @@ _PROCESS_METRICS: Final[tuple[tuple[Callable[[ProcessStatus], float | None], str
 class MetricsOutlets:
     """Exports the agent's metrics to statsd, statsite and Prometheus, and serves the health endpoints."""
 
-    def __init__(self, child: Child, state: MonitorState, replica: AgentCopy) -> None:
+    def __init__(self, child: Child, state: MonitorState, replica: DetectorReplica) -> None:
         self._child = child
         self._state = state
         self._replica = replica
@@ -215,5 +215,5 @@ def _start_sink(child: Child, server: str, text: str) -> StatsdSink | StatsiteSi
     arguments = address, socket.gethostname(), child.metrics.counters
     sink = StatsdSink(*arguments) if server == "statsd" else StatsiteSink(child.loop, *arguments)
     if not address[0]:
-        ServerName(child.loop, server, host, sink.move_to, lambda level, line: child.log(level, "agent", line))
+        SinkResolver(child.loop, server, host, sink.move_to, lambda level, line: child.log(level, "agent", line))
     return sink

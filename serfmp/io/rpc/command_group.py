@@ -20,8 +20,8 @@ from serfmp.text.request_limits import first_faults
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from serfmp.io.rpc.agent_copy import AgentCopy
     from serfmp.io.rpc.client_connection import Connection
+    from serfmp.io.rpc.detector_replica import DetectorReplica
     from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.model.questions import AnswerT, Callback, Question
     from serfmp.process.child import Child
@@ -35,7 +35,9 @@ DETECTOR_TIMEOUT: Final = 30.0
 class CommandGroup:
     """Base class for a group of RPC command implementations (see `serfmp.model.rpc_commands`)."""
 
-    def __init__(self, child: Child, detector: DetectorChannel, replica: AgentCopy, limited_log: LimitedLog) -> None:
+    def __init__(
+        self, child: Child, detector: DetectorChannel, replica: DetectorReplica, limited_log: LimitedLog
+    ) -> None:
         self._child = child
         self._detector = detector
         self._replica = replica

@@ -19,7 +19,7 @@ from serfmp.text.filters import CLASSES_LIMIT, Filter, count_classes, member_fil
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from serfmp.io.rpc.agent_copy import AgentCopy
+    from serfmp.io.rpc.detector_replica import DetectorReplica
 
 
 FILTERS_SIZE: Final[Annotated[int, Bound("the request fails with an error", process="rpc")]] = 200_000
@@ -29,7 +29,7 @@ FILTERS_SIZE: Final[Annotated[int, Bound("the request fails with an error", proc
 class MemberAnswers:
     """Encodes responses to the `members` commands. The unfiltered response is cached until a member changes."""
 
-    def __init__(self, replica: AgentCopy) -> None:
+    def __init__(self, replica: DetectorReplica) -> None:
         self._replica = replica
         self._rows = replica.rows
         self._all = b""

@@ -20,8 +20,8 @@ from serfmp.system.own_host import is_own_host
 from serfmp.wire.address import to_text
 
 if TYPE_CHECKING:
-    from serfmp.io.rpc.agent_copy import AgentCopy
     from serfmp.io.rpc.client_connection import Connection
+    from serfmp.io.rpc.detector_replica import DetectorReplica
     from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.model.definitions import Registration
     from serfmp.process.child import Child
@@ -32,7 +32,9 @@ if TYPE_CHECKING:
 class RegistryCommands(CommandGroup):
     """Implements the RPC commands for service registration."""
 
-    def __init__(self, child: Child, detector: DetectorChannel, replica: AgentCopy, limited_log: LimitedLog) -> None:
+    def __init__(
+        self, child: Child, detector: DetectorChannel, replica: DetectorReplica, limited_log: LimitedLog
+    ) -> None:
         super().__init__(child, detector, replica, limited_log)
         self._sessions = Sessions(child.loop, detector, replica.registrations)
 

@@ -21,8 +21,8 @@ from serfmp.model.services.instances import Instance, instances_of, service_key
 from serfmp.process.packing import pack
 
 if TYPE_CHECKING:
-    from serfmp.io.rpc.agent_copy import AgentCopy
     from serfmp.io.rpc.client_connection import Connection
+    from serfmp.io.rpc.detector_replica import DetectorReplica
     from serfmp.io.rpc.request_reader import ClientRequest
     from serfmp.model.members import Member
     from serfmp.process.child import Child
@@ -44,7 +44,7 @@ class _List(NamedTuple):
 class _Feed:
     """Tracks one service's instances for all clients that watch it."""
 
-    def __init__(self, name: str, replica: AgentCopy) -> None:
+    def __init__(self, name: str, replica: DetectorReplica) -> None:
         self._name = name
         self._replica = replica
         self.watchers: dict[_ListQueue, Connection] = {}
@@ -116,7 +116,9 @@ class _ListQueue(ChangeQueue):
 class ServiceWatches(CommandGroup):
     """Streams changes in a service's instances to `service-watch` clients."""
 
-    def __init__(self, child: Child, detector: DetectorChannel, replica: AgentCopy, limited_log: LimitedLog) -> None:
+    def __init__(
+        self, child: Child, detector: DetectorChannel, replica: DetectorReplica, limited_log: LimitedLog
+    ) -> None:
         super().__init__(child, detector, replica, limited_log)
         self._feeds: dict[str, _Feed] = {}
         self._is_planned = False

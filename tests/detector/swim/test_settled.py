@@ -7,7 +7,7 @@ import pytest
 from serfmp.detector.journal import Recovered
 from serfmp.detector.swim.local_node import LARGEST_STEP
 from serfmp.detector.swim.settled import MEMBERS_LIMIT, MESSAGES_PER_MEMBER, SettledMessages
-from serfmp.io.gossip.copies import CopyFilter
+from serfmp.io.gossip.duplicates import DuplicateFilter
 from serfmp.process.metrics import Metrics
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import Alive, Dead, Suspect, encode
@@ -24,7 +24,7 @@ class FilteredRig:
         self._start(Rig(reconnect_timeout=20, tombstone_timeout=20))
 
     def _start(self, rig):
-        self.rig, self.settled, self.filter = rig, SettledMessages(rig.core.ignores), CopyFilter(Metrics())
+        self.rig, self.settled, self.filter = rig, SettledMessages(rig.core.ignores), DuplicateFilter(Metrics())
 
     def restart(self):
         old = self.rig
@@ -32,7 +32,7 @@ class FilteredRig:
         self.rig.saved = old.saved
 
     def receive(self, message, source):
-        if self._drops and not self.filter.drop_copies([encode(message)]):
+        if self._drops and not self.filter.drop_duplicates([encode(message)]):
             self.dropped += 1
             return
         self.rig.receive(message, source)

@@ -41,7 +41,7 @@ class RecentMessages:
         return message in self._new or message in self._old
 
 
-class CopyFilter:
+class DuplicateFilter:
     """Filters out duplicate messages that the current detector process would ignore."""
 
     def __init__(self, metrics: Metrics) -> None:
@@ -62,7 +62,7 @@ class CopyFilter:
             if message.startswith(_USER_EVENT) and message not in self._user_events:
                 self._user_events.add(message)
 
-    def drop_copies(self, messages: Iterable[bytes]) -> list[bytes]:
+    def drop_duplicates(self, messages: Iterable[bytes]) -> list[bytes]:
         """Return the received messages that the detector needs. Remember the new user events."""
         new, event_sizes, settled = [], [], 0
         for message in messages:

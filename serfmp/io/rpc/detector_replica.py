@@ -1,4 +1,4 @@
-"""The rpc process's copy of the detector's state, such as the member list and key-value store."""
+"""The rpc process's replica of the detector's state, such as the member list and key-value store."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from serfmp.process.replica import Replica
 from serfmp.process.table_copy import TableCopy, TableReceiver
 
 
-class AgentCopy(Replica):
+class DetectorReplica(Replica):
     """A local copy of the detector's member list and other tables, read by RPC clients and monitors.
 
     To receive updates, pass the `tables` attribute to the `DetectorChannel`. `complete` becomes true once all initial

@@ -20,7 +20,7 @@ REFRESH_PERIOD: Final = 15.0
 """Seconds between a successful lookup and the next one."""
 
 
-class ServerName:
+class SinkResolver:
     """Resolves `host` periodically. Calls `on_change(address)` initially, and when the address in use disappears.
 
     `server` is "statsd" or "statsite", for log messages.
