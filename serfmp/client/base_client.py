@@ -29,7 +29,7 @@ from serfmp.client.environment import (
 from serfmp.client.errors import ClientError, ConnectionLostError
 from serfmp.client.protocol import Subscription
 from serfmp.model.rpc_commands import COMMANDS
-from serfmp.model.rpc_types import Purpose
+from serfmp.model.rpc_types import Permission
 from serfmp.text.addresses import TLS_SCHEME
 
 if TYPE_CHECKING:
@@ -273,7 +273,7 @@ class BaseClient:
 
     def _may_repeat(self, request: CommandCall[object, object]) -> bool:
         """Return whether to retry a request after its connection was lost."""
-        is_read = Purpose.READ in COMMANDS[request.command].purposes
+        is_read = Permission.READ in COMMANDS[request.command].permissions
         return (is_read or not request.is_sent) and request.command != "stop" and self.may_reconnect
 
     def _count_calls_ahead(self) -> int:

@@ -18,7 +18,7 @@ from serfmp.config.settings import AgentConfig
 from serfmp.config.tokens import Tokens
 from serfmp.model.handler_specs import PythonCall
 from serfmp.model.owned_tags import LocalService
-from serfmp.model.rpc_types import Purpose
+from serfmp.model.rpc_types import Permission
 from serfmp.model.services.announcing import validate_room, validate_tags_stay
 from serfmp.system.files import state_base
 from serfmp.text.digests import short_digest
@@ -146,7 +146,7 @@ def _http_address(config: AgentConfig) -> str:
             raise SettingError("http_addr", f"Invalid http address: {text}: the path of a unix socket must be absolute")
         return f"unix:/{path.lstrip('/')}"
     host, port = _host_and_port("http_addr", text, HTTP_PORT)
-    if Purpose.READ not in Tokens(config).protected and not ipaddress.ip_address(host).is_loopback:
+    if Permission.READ not in Tokens(config).protected and not ipaddress.ip_address(host).is_loopback:
         raise SettingError(
             "http_addr",
             f"Invalid http address: other hosts can reach {text} and read all members and values; require a token "

@@ -47,7 +47,7 @@ from serfmp.model.handler_specs import (
     tag_filter,
     to_json,
 )
-from serfmp.model.run_policy import DEFAULT, HOST_KEYS, Order, Overflow, QueuePolicy, RunPolicy
+from serfmp.model.run_policy import DEFAULT, PYTHON_ONLY_KEYS, Order, Overflow, QueuePolicy, RunPolicy
 from serfmp.system.task_calls import DIRECTORY, NAME_PATTERN
 from serfmp.text.faults import Fault, FaultsError, at
 from serfmp.text.objects import Option, build, describe, read_object, read_text, read_texts, readers
@@ -164,7 +164,7 @@ def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterato
                 "output.separate", ("cannot be false: a Python handler's output is always separate from its response")
             )
     else:
-        for key in HOST_KEYS:
+        for key in PYTHON_ONLY_KEYS:
             if found.get(key, 0) not in {0, getattr(DEFAULT, key)}:
                 yield Fault(key, "only valid for a 'python' handler")
         if not actions:

@@ -16,7 +16,7 @@ from serfmp.bound import Bound
 from serfmp.config.declarations import SettingError
 from serfmp.config.text_files import TextFileError, read_text
 from serfmp.errors import UserError
-from serfmp.model.rpc_types import Purpose
+from serfmp.model.rpc_types import Permission
 
 if TYPE_CHECKING:
     from serfmp.config.settings import AgentConfig
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 FILE_LIMIT: Final[Annotated[int, Bound("startup or reload fails")]] = 16384
 """Maximum size of a file with tokens, in bytes."""
 
-PERMISSIONS: Final = {"rpc_auth": Purpose.ALL, "read_token": Purpose.READ, "register_token": Purpose.REGISTER}
+PERMISSIONS: Final = {"rpc_auth": Permission.ALL, "read_token": Permission.READ, "register_token": Permission.REGISTER}
 """The permissions that each token setting grants.
 
 Order matters: wherever a token is required, it also protects the operations listed after it. For example, `read_token`
 disables anonymous registration over HTTP.
 """
 
-_WORDS: Final = {Purpose.READ: "read", Purpose.REGISTER: "register"}
+_WORDS: Final = {Permission.READ: "read", Permission.REGISTER: "register"}
 
 _PUNCTUATION: Final = re.compile(r"[ \t!-/:-@\[-`{-~]+")
 """Matches a line such as `]` or `---`, which anybody could guess if it were a token."""
@@ -49,9 +49,11 @@ def own_token(config: AgentConfig) -> str:
     return next(iter(list_tokens(config, "rpc_auth")), "")
 
 
-def describe_permissions(purposes: Purpose) -> str:
+def describe_permissions(permissions: Permission) -> str:
     """Describe a restricted token's permissions for an error message: `this token can only ...`."""
-    return "this token can only " + " and ".join(word for permission, word in _WORDS.items() if permission in purposes)
+    return "this token can only " + " and ".join(
+        word for permission, word in _WORDS.items() if permission in permissions
+    )
 
 
 class Entrance(Enum):
@@ -76,20 +78,22 @@ class Tokens:
     """The configured tokens, and the permissions of unauthenticated clients."""
 
     def __init__(self, config: AgentConfig) -> None:
-        self._known = [(token, purposes) for key, purposes in PERMISSIONS.items() for token in list_tokens(config, key)]
-        self.protected = Purpose.NONE
+        self._known = [
+            (token, permissions) for key, permissions in PERMISSIONS.items() for token in list_tokens(config, key)
+        ]
+        self.protected = Permission.NONE
         """The combined permissions that the configured tokens grant."""
-        for _token, purposes in self._known:
-            self.protected |= purposes
+        for _token, permissions in self._known:
+            self.protected |= permissions
         self._config = config
 
-    def without_token(self, entrance: Entrance) -> Purpose:
+    def without_token(self, entrance: Entrance) -> Permission:
         """Return the permissions of a client that sends no token."""
         config, protected = self._config, self.protected
         if entrance is Entrance.CONTROL_SOCKET:
-            return Purpose.ALL
-        if Purpose.CONTROL in protected:
-            return Purpose.NONE
+            return Permission.ALL
+        if Permission.CONTROL in protected:
+            return Permission.NONE
         match entrance:
             case Entrance.RPC_WITH_CERTIFICATE:
                 may_control = True
@@ -100,18 +104,18 @@ class Tokens:
                 is_rpc_guarded = config.control_socket or config.rpc_tls_ca or _has_guarded_rpc_socket(config)
                 may_control = not (is_rpc_guarded or protected)
         if may_control:
-            return Purpose.ALL
+            return Permission.ALL
         # `read_token` disables anonymous reads, and any token disables anonymous registration.
-        return (Purpose.READ & ~protected) | (Purpose.NONE if protected else Purpose.REGISTER)
+        return (Permission.READ & ~protected) | (Permission.NONE if protected else Permission.REGISTER)
 
-    def find_permissions(self, given: str) -> Purpose:
+    def find_permissions(self, given: str) -> Permission:
         """Return what a client's token permits. Tokens are compared in constant time."""
-        found = Purpose.NONE
-        for token, purposes in self._known:
+        found = Permission.NONE
+        for token, permissions in self._known:
             from hmac import compare_digest  # loads OpenSSL, which takes 4 MB
 
             if compare_digest(given.encode(errors="surrogateescape"), token.encode(errors="surrogateescape")):
-                found |= purposes
+                found |= permissions
         return found
 
     def hide(self, text: str) -> str:
@@ -119,7 +123,7 @@ class Tokens:
 
         If every configured token grants full access, return `text` unchanged.
         """
-        if all(purposes is Purpose.ALL for _token, purposes in self._known):
+        if all(permissions is Permission.ALL for _token, permissions in self._known):
             return text
         # The longest first, because one token can contain another.
         for token in sorted((token for token, _permissions in self._known), key=len, reverse=True):

@@ -94,7 +94,7 @@ PROFILES: Final[Mapping[str, Profile]] = {profile.name: profile for profile in (
 """Profiles by name."""
 
 
-class Departures(Struct, frozen=True):
+class Deviations(Struct, frozen=True):
     """Feature flags for serfmp's changes to Serf's membership protocol (docs/internals/protocol/deviations.md).
 
     A real agent enables every flag. The simulator turns flags off to show that each change is worthwhile.
@@ -265,7 +265,7 @@ class CoreConfig(Struct, frozen=True):
     """Maximum number of events that the rpc process or a worker has not acknowledged."""
     requests_kept: int = 4096
     """Number of answered requests that are stored, so that a repeated request is not executed twice."""
-    departures: Departures = Departures()
+    deviations: Deviations = Deviations()
     discovers: bool = False
     """Whether the agent looks for its cluster by multicast."""
     services: tuple[LocalService, ...] = ()
@@ -299,7 +299,7 @@ class CoreConfig(Struct, frozen=True):
     @property
     def trusts_peers(self) -> bool:
         """Whether the defenses against forged gossip are skipped, because only hosts with the key can send messages."""
-        return bool(self.keys) or not self.departures.distrust
+        return bool(self.keys) or not self.deviations.distrust
 
     @property
     def meta(self) -> bytes:

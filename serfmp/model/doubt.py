@@ -31,10 +31,10 @@ import msgspec
 from serfmp.model.members import Member
 from serfmp.text.plurals import counted, first_few
 
-COMPLETENESS_TABLE: Final = "outlook"
+COMPLETENESS_TABLE: Final = "completeness"
 """The table that publishes whether the agent's cluster view is current. It maps "" to a `Completeness`."""
 
-LOST_TABLE: Final = "remembered"
+LOST_TABLE: Final = "lost"
 """Name of the table of `LostMember` rows, which supply last known service instances during a suspected partition."""
 
 VALUES_DOUBT_TABLE: Final = "values-doubt"
@@ -162,7 +162,7 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
     doubt: Doubt = Doubt.NONE
     reason: str = ""
     """Why the view may be stale, worded for the operator. Empty for `NONE` and `NEW`."""
-    has_lists: bool = False
+    has_last_known: bool = False
     """Whether the agent remembers which services the unreachable members offered.
 
     During a partition, this is True only if all are remembered. At other times, remembering one member's services
@@ -182,7 +182,13 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
     def allows(self, claim: Claim) -> bool:
         """Return whether the agent's view is complete enough to assert `claim`."""
         has_half = not self.is_outnumbered
-        is_met = {_YES: True, _NO: False, _LISTS: self.has_lists, _HALF: has_half, _BOTH: self.has_lists and has_half}
+        is_met = {
+            _YES: True,
+            _NO: False,
+            _LISTS: self.has_last_known,
+            _HALF: has_half,
+            _BOTH: self.has_last_known and has_half,
+        }
         return is_met[_CONDITIONS[claim][_COLUMNS.index(self.doubt)]]
 
     def rate(self, availability: Availability) -> Freshness:
@@ -245,7 +251,7 @@ class LostMember(msgspec.Struct, frozen=True, array_like=True):
     """Whether the agent has just restarted, and has had no time to reach the member."""
 
 
-class Peak(msgspec.Struct):
+class LossTracker(msgspec.Struct):
     """Tracks recently failed (lost) members, and how far the number of live members is below its recent peak."""
 
     timeout: float
@@ -311,14 +317,14 @@ class Facts(msgspec.Struct, frozen=True):
     """Whether the agent has seeds or `-discover` and is yet to join. False if its only seed is itself."""
     had_cluster: bool
     """Whether the state stored before a restart lists other members."""
-    has_lists: bool
+    has_last_known: bool
     """Whether any recently failed member offered services."""
     lacking_records: int = 0
     knows_lost: bool = False
     """Whether the agent knows the tags of all lost members. A snapshot has only their names."""
 
 
-def judge(now: float, facts: Facts, peak: Peak) -> Completeness:
+def judge(now: float, facts: Facts, peak: LossTracker) -> Completeness:
     """Decide whether the agent's view of its cluster may be stale, and why."""
     is_minority = now < peak.doubted_until
     is_outnumbered = is_minority and peak.is_outnumbered
@@ -328,7 +334,7 @@ def judge(now: float, facts: Facts, peak: Peak) -> Completeness:
         awaits_old_cluster = facts.had_cluster and (is_waiting or is_minority)
         if facts.awaits_seeds or awaits_old_cluster:
             is_first_host = not (facts.awaits_seeds or is_waiting)
-            return Completeness(Doubt.JOINING, NOT_JOINED, facts.has_lists, is_outnumbered, is_first_host)
+            return Completeness(Doubt.JOINING, NOT_JOINED, facts.has_last_known, is_outnumbered, is_first_host)
         # A first host that was rebuilt has lost that too. If it said "no such service", resolvers would cache that.
         if is_waiting and not (facts.lacking_records or is_minority):
             return Completeness(Doubt.NEW)
@@ -336,11 +342,11 @@ def judge(now: float, facts: Facts, peak: Peak) -> Completeness:
     if facts.uptime < GRACE and (missing := [name for name, row in peak.lost.items() if row.is_fresh]):
         names = f"{counted(len(missing), 'member')} since it started ({first_few(missing, _NAMES_SHOWN)})"
         reason = f"the agent has not been able to reach {names}"
-        return Completeness(Doubt.MISSING, reason, facts.has_lists, is_outnumbered)
+        return Completeness(Doubt.MISSING, reason, facts.has_last_known, is_outnumbered)
     # A member's tags arrive before its registered instances. Meanwhile its services would look empty.
     if facts.lacking_records:
         reason = f"the agent has not fetched the services of {counted(facts.lacking_records, 'member')} yet"
-        return Completeness(Doubt.FETCHING, reason, facts.has_lists, is_outnumbered)
+        return Completeness(Doubt.FETCHING, reason, facts.has_last_known, is_outnumbered)
     if is_minority:
         names = f"{counted(len(peak.lost), 'member')} ({first_few(list(peak.lost), _NAMES_SHOWN)})"
         reason = f"the agent has lost contact with {names}, and may be partitioned"

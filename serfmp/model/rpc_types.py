@@ -127,7 +127,7 @@ _PLAIN: Final[dict[object, _Reader]] = {
 }
 
 
-class Purpose(Flag):
+class Permission(Flag):
     """The permissions that a token grants. A command may accept several, and any one of them suffices."""
 
     NONE = 0

@@ -150,7 +150,7 @@ class RunPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
 
 DEFAULT: Final = RunPolicy()
 
-HOST_KEYS: Final = ("max_runs", "max_memory", "max_failures")
+PYTHON_ONLY_KEYS: Final = ("max_runs", "max_memory", "max_failures")
 """The options that only Python handlers have."""
 
 

@@ -15,7 +15,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import islice
 
-from serfmp.model.core_config import LAN, WAN, Departures
+from serfmp.model.core_config import LAN, WAN, Deviations
 from serfmp.sim.calm import CalmRun
 from serfmp.sim.comparison import HEADING, SIZES, Case, compare, count_runs
 from serfmp.sim.figures import MEASUREMENTS, Values
@@ -45,7 +45,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "-without",
         "--without",
-        choices=Departures.__struct_fields__,
+        choices=Deviations.__struct_fields__,
         help="compare with this one departure switched off (default: all)",
     )
     parser.add_argument("-json", "--json", action="store_true", help="print the comparison as lines of JSON")

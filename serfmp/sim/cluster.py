@@ -24,7 +24,7 @@ from serfmp.detector.journal import Changes
 from serfmp.detector.part import DetectorPart
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.features import detector_parts
-from serfmp.model.core_config import LAN, CoreConfig, Departures, Profile
+from serfmp.model.core_config import LAN, CoreConfig, Deviations, Profile
 from serfmp.model.events import Event
 from serfmp.model.members import MemberStatus
 from serfmp.model.owned_tags import LocalService
@@ -54,7 +54,7 @@ class Overrides(TypedDict, total=False):
     """The fields of `CoreConfig` that simulations set."""
 
     address: bytes
-    departures: Departures
+    deviations: Deviations
     tick_packets: int
     heal_interval: float
     coalesce_period: float
@@ -353,7 +353,7 @@ class Cluster:
 
         def hand_in(core: ObservableCore) -> None:
             target.packets.append(hand_in)
-            is_direct = target.config.departures.eager_gossip and not core.is_alone  # Serf's acks carry gossip
+            is_direct = target.config.deviations.eager_gossip and not core.is_alone  # Serf's acks carry gossip
             ack = ack_for(parts, *source, target.name, core.ack_payload) if is_direct else None
             if ack is not None:
                 host, port, message = ack

@@ -12,7 +12,7 @@ import math
 from statistics import mean, median
 from typing import Final, NamedTuple, Unpack
 
-from serfmp.model.core_config import Departures, Profile
+from serfmp.model.core_config import Deviations, Profile
 from serfmp.sim.cluster import Overrides
 from serfmp.sim.operations import OPERATIONS
 from serfmp.sim.trial import Figures, Trial
@@ -21,7 +21,7 @@ SIZES: Final = (4, 10, 30, 100)
 """Default cluster sizes to simulate."""
 
 SERF_RULES: Final[Overrides] = {
-    "departures": Departures(*(False for _ in Departures.__struct_fields__)),
+    "deviations": Deviations(*(False for _ in Deviations.__struct_fields__)),
     "tick_packets": 1,
     "heal_interval": 1e9,
 }
@@ -113,9 +113,9 @@ def measure(case: Case, **config: Unpack[Overrides]) -> Figures:
 def compare(case: Case, without: str | None = None) -> Row:
     """Run `case` with our protocol and with a baseline, by default Serf's protocol.
 
-    If `without` names a `Departures` field, the baseline is our protocol with only that feature disabled.
+    If `without` names a `Deviations` field, the baseline is our protocol with only that feature disabled.
     """
-    config = SERF_RULES if without is None else Overrides(departures=Departures(**{without: False}))
+    config = SERF_RULES if without is None else Overrides(deviations=Deviations(**{without: False}))
     row = Row(case, measure(case), measure(case, **config))
     if row.worse and len(case.seeds) < RUNS:
         return compare(case._replace(seeds=range(case.seeds.start, case.seeds.start + RUNS)), without)

@@ -9,7 +9,7 @@ from serfmp.config.build import build_config
 from serfmp.config.settings import AgentConfig
 from serfmp.config.tokens import Entrance, Tokens, find_removed_token, require_client_certificates
 from serfmp.errors import UserError
-from serfmp.model.rpc_types import Purpose
+from serfmp.model.rpc_types import Permission
 
 
 def build(**given):
@@ -21,7 +21,7 @@ def test_agent_and_client_read_a_file_alike(tmp_path, encoding):
     (tmp_path / "t").write_bytes("\r\n sésame \r\n\r\nsecond".encode(encoding))
     tokens = Tokens(build(read_token_file=str(tmp_path / "t")))
     given = choose_token("", str(tmp_path / "t")), "second", ""
-    assert list(map(tokens.find_permissions, given)) == [Purpose.READ, Purpose.READ, Purpose.NONE]
+    assert list(map(tokens.find_permissions, given)) == [Permission.READ, Permission.READ, Permission.NONE]
 
 
 @pytest.mark.parametrize(
@@ -69,9 +69,9 @@ def test_a_reload_keeps_the_token_without_which_a_port_would_be_open(before, aft
     assert find_removed_token(running, read)[0] == kept
 
 
-def test_a_token_in_two_settings_has_both_purposes():
+def test_a_token_in_two_settings_has_both_permissions():
     tokens = Tokens(build(read_token="both", register_token="both"))
-    assert tokens.find_permissions("both") == Purpose.READ | Purpose.REGISTER
+    assert tokens.find_permissions("both") == Permission.READ | Permission.REGISTER
 
 
 def test_a_token_that_contains_another_is_hidden_whole():
@@ -79,7 +79,7 @@ def test_a_token_that_contains_another_is_hidden_whole():
     assert tokens.hide("a hush-admin b hush") == "a (secret) b (secret)"
 
 
-ALL, NONE, READ, LIMITED = Purpose.ALL, Purpose.NONE, Purpose.READ, Purpose.READ | Purpose.REGISTER
+ALL, NONE, READ, LIMITED = Permission.ALL, Permission.NONE, Permission.READ, Permission.READ | Permission.REGISTER
 GUARDS = {"": "", "rpc_addr": "unix:///run/rpc", "rpc_tls_ca": "ca.pem", "control_socket": "/run/control"}
 
 

@@ -24,7 +24,7 @@ def test_the_examples_are_accepted_and_one_has_every_key() -> None:
     for example in EXAMPLES:
         assert len(parse_handlers(example)) == len(example)
     # A handler has either `run`, `render`, `python` or `task`.
-    others = {"render", "python", "task", *run_policy.HOST_KEYS}
+    others = {"render", "python", "task", *run_policy.PYTHON_ONLY_KEYS}
     assert KEYS - others in [example[0].keys() for example in EXAMPLES if isinstance(example[0], dict)]
 
 

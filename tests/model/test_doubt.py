@@ -14,8 +14,8 @@ from serfmp.model.doubt import (
     Completeness,
     Doubt,
     Facts,
+    LossTracker,
     LostMember,
-    Peak,
     ValuesDoubt,
     describe_refusal,
     describe_unsynchronized,
@@ -33,7 +33,7 @@ def lost(name, at=0.0, is_fresh=False):
 
 
 def peak_without(*names, alive):
-    peak = Peak(TIMEOUT, lambda _name: None)
+    peak = LossTracker(TIMEOUT, lambda _name: None)
     for name in names:
         peak.note_loss(lost(name))
     follow(peak, 0.0, alive)
@@ -46,7 +46,7 @@ def follow(peak, now, alive, is_answered=True):
 
 
 def doubt(peak, now, **changes):
-    facts = {"uptime": 1e6, "has_exchanged": True, "awaits_seeds": False, "had_cluster": False, "has_lists": False}
+    facts = {"uptime": 1e6, "has_exchanged": True, "awaits_seeds": False, "had_cluster": False, "has_last_known": False}
     return judge(now, Facts(**facts | changes), peak).doubt
 
 
@@ -161,7 +161,9 @@ def test_only_a_sure_agent_denies_any_name_and_a_new_one_those_that_it_knows(dou
 @pytest.mark.parametrize("claim", [claim for claim in Claim if claim.name.startswith(("HANDLER", "TEMPLATE"))])
 @pytest.mark.parametrize("is_outnumbered", [False, True])
 def test_a_minority_tells_handlers_of_an_outage_only_if_it_is_exactly_half(claim, is_outnumbered):
-    assert Completeness(Doubt.CUT_OFF, has_lists=True, is_outnumbered=is_outnumbered).allows(claim) != is_outnumbered
+    assert (
+        Completeness(Doubt.CUT_OFF, has_last_known=True, is_outnumbered=is_outnumbered).allows(claim) != is_outnumbered
+    )
 
 
 @pytest.mark.parametrize(
@@ -170,9 +172,13 @@ def test_a_minority_tells_handlers_of_an_outage_only_if_it_is_exactly_half(claim
         (Completeness(), "current current current current", "current current"),
         (Completeness(Doubt.NEW), "current current current unknown", "current current"),
         (Completeness(Doubt.JOINING), "last-known unknown unknown unknown", "unknown unknown"),
-        (Completeness(Doubt.MISSING, has_lists=True), "last-known unknown unknown unknown", "last-known unknown"),
+        (Completeness(Doubt.MISSING, has_last_known=True), "last-known unknown unknown unknown", "last-known unknown"),
         (Completeness(Doubt.CUT_OFF), "last-known unknown unknown unknown", "last-known unknown"),
-        (Completeness(Doubt.CUT_OFF, has_lists=True), "last-known unknown last-known last-known", "last-known " * 2),
+        (
+            Completeness(Doubt.CUT_OFF, has_last_known=True),
+            "last-known unknown last-known last-known",
+            "last-known " * 2,
+        ),
     ],
 )
 def test_the_verdict_depends_on_the_view_and_on_the_best_instance(completeness, one_service, all_services):
@@ -184,6 +190,6 @@ def test_the_verdict_depends_on_the_view_and_on_the_best_instance(completeness, 
     ("uptime", "awaits_seeds", "is_ready"), [(1, False, False), (NEW_TIME, False, True), (NEW_TIME, True, False)]
 )
 def test_a_first_host_whose_cluster_is_down_becomes_ready(uptime, awaits_seeds, is_ready):
-    facts = Facts(uptime, has_exchanged=False, awaits_seeds=awaits_seeds, had_cluster=True, has_lists=False)
-    completeness = judge(0.0, facts, Peak(600.0, [].append, doubted_until=600.0))
+    facts = Facts(uptime, has_exchanged=False, awaits_seeds=awaits_seeds, had_cluster=True, has_last_known=False)
+    completeness = judge(0.0, facts, LossTracker(600.0, [].append, doubted_until=600.0))
     assert (completeness.doubt, not describe_unsynchronized(completeness, ValuesDoubt())) == (Doubt.JOINING, is_ready)

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from serfmp.model.core_config import Departures
+from serfmp.model.core_config import Deviations
 from serfmp.model.events import UserEventReceived
 from serfmp.sim.cluster import PORT, Cluster
 from serfmp.sim.comparison import SERF_RULES
@@ -19,7 +19,7 @@ from serfmp.sim.network import Conditions, Rule
 from serfmp.wire.snapshot import SnapshotState
 from tests.harness.tiers import long, release
 
-OLD = {"departures": Departures(event_hashes=False)}
+OLD = {"deviations": Deviations(event_hashes=False)}
 SEEDS = (f"127.0.0.1:{PORT}",)
 
 

@@ -136,7 +136,7 @@ class Conflicts:
         self._next_vote_at = self._context.now + self._pause
         self._pause = doubled(self._pause, LONGEST_PAUSE)
         count = f"[{matching} / {responses}]"
-        is_careful = self._context.departures.careful_votes
+        is_careful = self._context.deviations.careful_votes
         if not responses and is_careful:
             self._context.log("WARN", "serf", "no votes in name conflict resolution: keeping the name for now")
         elif matching > responses // 2 or (2 * matching == responses and wins_tie and is_careful):
@@ -154,7 +154,7 @@ class Conflicts:
         if name == context.config.node:
             return
         context.log("DEBUG", "serf", f"Got conflict resolution query for '{name}'")
-        if self._members.get(name) is None or not context.departures.careful_votes:
+        if self._members.get(name) is None or not context.deviations.careful_votes:
             self._vote(name, respond)
         elif self._delayed < DELAYED_VOTES:
             self._vote_when_certain(name, query, respond)

@@ -62,7 +62,7 @@ class EventSync:
     def plan_answer(self, request: PushPullState) -> EventContent:
         """Return what the answer to a merged request must say about user events."""
         known = request.known_events
-        if not self._context.departures.event_hashes:
+        if not self._context.deviations.event_hashes:
             return AS_IN_SERF
         if known is None:
             return EventContent(has_events=request.lacks_events is not False)

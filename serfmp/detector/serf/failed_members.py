@@ -56,7 +56,7 @@ class FailedMembers:
         """Whether a failed member has come back since `_tick` last ran."""
         serf.members.on_failure.append(self._plan)
         serf.members.on_return.append(self._note_return)
-        if context.departures.reminders:
+        if context.deviations.reminders:
             swim.membership.accused_by = self._handle_accusation
         if serf.members.counts[MemberStatus.FAILED]:
             self._plan()
@@ -92,7 +92,7 @@ class FailedMembers:
         rank = sum(row.name < own and row.status is MemberStatus.ALIVE for row in members)
         copies = FIRST_COPIES if any(row.just_failed for row in failed.values()) else 1
         turn = (rank + period) % max(len(failed), members.counts[MemberStatus.ALIVE] // copies)
-        if turn < len(failed) and context.departures.reminders:
+        if turn < len(failed) and context.deviations.reminders:
             self._accuse(failed[sorted(failed)[turn]])
 
     def _accuse(self, row: SerfMember) -> None:

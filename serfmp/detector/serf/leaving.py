@@ -99,7 +99,7 @@ class Leaving:
         return self._serf.when_spread(limit, lambda _in_time: begin_next())
 
     def _send_directly(self, message: bytes) -> None:
-        if not self._context.departures.eager_gossip:
+        if not self._context.deviations.eager_gossip:
             return
         own = self._context.config.node
         wanted = max(MIN_DIRECT_NOTICES, self._swim.gossip.membership.transmit_limit)

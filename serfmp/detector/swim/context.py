@@ -149,7 +149,7 @@ class Context:
     ) -> None:
         self.config = config
         self.profile = config.profile
-        self.departures = config.departures
+        self.deviations = config.deviations
         self.rng = rng
         self.now = now
         self.table = NodeTable(rng)

@@ -110,7 +110,7 @@ class Gossip:
         self._urgent = False
         self._reverse = False
         self._paused = False
-        self._is_eager = context.departures.eager_gossip
+        self._is_eager = context.deviations.eager_gossip
         self._recent = RecentChanges(context)
         self.queues: list[TransmitQueue] = []
         self.membership = self.add_queue("Membership", context.table.__len__, NO_LIMIT)
@@ -196,7 +196,7 @@ class Gossip:
     def _may_spare_transmits(self) -> bool:
         """Return whether a tag update would still spread reliably with fewer retransmissions."""
         context = self._context
-        if not self._is_eager or not context.departures.repeats or context.now <= self._lossy_until:
+        if not self._is_eager or not context.deviations.repeats or context.now <= self._lossy_until:
             return False
         # With fewer transmissions, as in the profile `local`, several in a hundred updates would miss a member.
         if context.profile.retransmit_mult < LAN.retransmit_mult:
@@ -429,7 +429,7 @@ class Gossip:
         size = sum(map(len, parts)) + PART_OVERHEAD * len(parts) + CHECKSUM_OVERHEAD
         content, effects = tuple(parts), self._context.effects
         for target in targets:
-            if not (target.gone and self._context.departures.discretion):
+            if not (target.gone and self._context.deviations.discretion):
                 self._budget.spend(size)
                 effects.append(SendPacket(target.endpoint, content, target.checksum))
             elif accusations := _find_accusations(parts, target.name):

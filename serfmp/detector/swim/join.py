@@ -124,7 +124,7 @@ class Joiner:
     def _set_timer(self, join: _Join, running: int) -> None:
         context = self._context
         is_useful = running < ATTEMPTS_LIMIT if join.waiting else _count_contacted(join) > 0
-        if is_useful and context.departures.overlapping_joins:
+        if is_useful and context.deviations.overlapping_joins:
             periods = HEAD_START if join.waiting else PATIENCE
             self._timer = context.after(periods * context.profile.probe_interval, lambda: self._advance(True))
 

@@ -254,7 +254,7 @@ class Membership:
         if message.incarnation == 0 or not self.has_room(message):
             return None
         row = NodeRow(message.node, message.address, port, message.meta, message.versions)
-        self._table.insert(row, ends_pass=self._context.departures.turns)
+        self._table.insert(row, ends_pass=self._context.deviations.turns)
         return row
 
     def _may_move(self, row: NodeRow, message: Alive, port: int) -> bool:
@@ -270,7 +270,7 @@ class Membership:
             if not answered:
                 self.handle_alive(message, verified=True)
 
-        if row.name != self._own and self._context.departures.moves:
+        if row.name != self._own and self._context.deviations.moves:
             patient = row.answered and not row.gone and not row.is_restarting(self._context.now)
             if self.verifications.start(row, None, decide, patient=patient) and patient:
                 self.probe_now(row.name)
@@ -335,7 +335,7 @@ class Membership:
     def _correct_sender(self, row: NodeRow) -> None:
         """Tell a returning node that it is marked dead or left, so that it announces a higher incarnation."""
         context = self._context
-        if context.departures.reminders and not context.is_rate_limited(f"correct {row.name}", CORRECTION_INTERVAL):
+        if context.deviations.reminders and not context.is_rate_limited(f"correct {row.name}", CORRECTION_INTERVAL):
             sender = row.name if row.state is NodeState.LEFT else self._own
             context.send(row.endpoint, encode(Dead(row.incarnation, row.name, sender)))
 

@@ -133,7 +133,7 @@ class Prober:
 
     def _end_pass(self) -> None:
         context, profile = self._context, self._context.profile
-        period = int(context.wall_time() / profile.probe_interval) if context.departures.turns else None
+        period = int(context.wall_time() / profile.probe_interval) if context.deviations.turns else None
         for row in context.table.start_pass(self._own, period, context.now - profile.gossip_to_the_dead_time):
             context.mark_changed(row.name)
 
@@ -156,7 +156,7 @@ class Prober:
         shortens their timeout. The suspicion may come from a Serf agent, which cannot confirm crashes.
         """
         context, probe = self._context, self._round
-        if not context.departures.fast_failure:
+        if not context.deviations.fast_failure:
             return
         if probe is not None and probe.endpoint == endpoint:
             probe.target.closed_at = context.now
@@ -280,7 +280,7 @@ class Prober:
         )
         if by_stream:
             # The connection outlives a failed round, because TCP retransmits a lost SYN only after a second.
-            timeout = max(left, LONG_CHECK_TIME) if context.departures.final_check else left
+            timeout = max(left, LONG_CHECK_TIME) if context.deviations.final_check else left
             ended = partial(self._handle_stream, probe)
             probe.stream = context.ping_by_stream(probe.ping, probe.endpoint, timeout, ended)
 
@@ -376,7 +376,7 @@ class Prober:
             "score": self._awareness.score,
         }
         context.effects.append(ToMonitors(f"probe.{outcome}", body))
-        self._drop(probe, keeps_stream=outcome == "failed" and context.departures.final_check)
+        self._drop(probe, keeps_stream=outcome == "failed" and context.deviations.final_check)
         self._report_loss(outcome, probe.nacks)
         if outcome == "failed":
             nacks = min(probe.nacks, probe.expected_nacks)  # the network may duplicate one

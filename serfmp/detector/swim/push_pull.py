@@ -137,7 +137,7 @@ class PushPull:
             self._next_catch_up = context.now + self._catch_up_pause()
             self.refresh(1)
 
-        if context.departures.catch_up and self._catch_up_timer is NO_TIMER:
+        if context.deviations.catch_up and self._catch_up_timer is NO_TIMER:
             self._catch_up_timer = context.timers.at(max(context.now, self._next_catch_up), exchange)
 
     def refresh_after_stall(self, partners: int) -> None:
@@ -175,7 +175,7 @@ class PushPull:
             ended()
 
         name = partner.name if partner.protocol_max >= STREAM_PROTOCOL else ""
-        content = HASHES_ONLY if self._context.departures.event_hashes else AS_IN_SERF
+        content = HASHES_ONLY if self._context.deviations.event_hashes else AS_IN_SERF
         self.exchange(partner.endpoint, done, join=False, name=name, content=content)
 
     def exchange(
@@ -240,7 +240,7 @@ class PushPull:
         def send(request: bytes) -> None:
             context.open_stream(endpoint, request, timeout, answered, allows_slow_transfer=join)
 
-        if name and context.departures.name_checks:
+        if name and context.deviations.name_checks:
             ping = context.create_ping(name)
             context.ping_by_stream(ping, endpoint, timeout, identified)
         else:
@@ -269,7 +269,7 @@ class PushPull:
     ) -> Iterator[int]:
         refutations = self._local.refutations
         error, merged = yield from self._merge(reader, join, endpoint, started=True)
-        if self._local.refutations != refutations and self._context.departures.reminders:
+        if self._local.refutations != refutations and self._context.deviations.reminders:
             self._context.send(endpoint, self._local.alive_message())
         end(error, merged)
 
@@ -293,7 +293,7 @@ class PushPull:
         def send(state: bytes) -> None:
             context.effects.append(AnswerStream(stream, state))
 
-        if not context.departures.careful_merges:
+        if not context.deviations.careful_merges:
             self._with_local_state(reader.join, AS_IN_SERF, send)
         error, merged = yield from self._merge(reader, reader.join, source, started=False)
         self._inbound -= 1
@@ -302,7 +302,7 @@ class PushPull:
                 text = f"Failed push/pull merge: {error} from={source[0]}:{source[1]}"
                 context.log("ERR", "memberlist", text)
             context.effects.append(CloseStream(stream))
-        elif context.departures.careful_merges:
+        elif context.deviations.careful_merges:
             self._with_local_state(reader.join, merged.reply, send)
 
     # --- both ---------------------------------------------------------------------------------------------------------
@@ -436,7 +436,7 @@ class PushPull:
             self._membership.handle_dead(Dead(alive.incarnation, alive.node, alive.node))
         else:
             suspect = Suspect(alive.incarnation, alive.node, self._own)
-            self._membership.handle_suspect(suspect, from_push_pull=self._context.departures.careful_merges)
+            self._membership.handle_suspect(suspect, from_push_pull=self._context.deviations.careful_merges)
 
     def _may_be_outdated(self, alive: Alive, host: str) -> bool:
         """Return whether `alive` is a peer's secondhand report about a node that left and was removed.

@@ -139,13 +139,13 @@ class Suspicions:
         window = SuspicionWindow.for_cluster(len(self._context.table), self._context.profile)
         suspicion = row.suspicion = Suspicion(window, set(accusers), self._context.now)
         self._start_timer(row, suspicion)
-        if self._context.departures.reminders:
+        if self._context.deviations.reminders:
             self._remind(row, suspicion)
         return suspicion
 
     def _start_timer(self, row: NodeRow, suspicion: Suspicion) -> None:
         deadline, size = suspicion.deadline, len(self._context.table)
-        if self._context.departures.final_check:
+        if self._context.deviations.final_check:
             if suspicion.refused:
                 deadline -= REFUSED_TIME
             elif self._own in suspicion.accusers:
@@ -204,7 +204,7 @@ class Suspicions:
         if self.isolation.is_unheard:
             interval = context.profile.probe_interval
             suspicion.timer = context.after(interval, lambda: self._expire(row, suspicion), is_failure_timer=True)
-        elif context.departures.final_check:
+        elif context.deviations.final_check:
             context.count("serfmp.final_check")
             FinalCheck(context, row, suspicion, lambda answered: self._decide(row, suspicion, answered))
         else:

@@ -18,7 +18,7 @@ from typing import Final
 from serfmp.config.tokens import Entrance, Tokens, describe_permissions
 from serfmp.discovery.http.answers import RequestError, split_query
 from serfmp.io.http_messages import HttpRequest
-from serfmp.model.rpc_types import Purpose
+from serfmp.model.rpc_types import Permission
 from serfmp.text.escaping import visible
 
 _OWN_NODE_PATHS: Final = (
@@ -42,7 +42,7 @@ class Access:
         self._tokens = tokens
         self._checks_host = checks_host
         self._open = tokens.without_token(Entrance.HTTP)
-        self.protects_reads = Purpose.READ not in self._open
+        self.protects_reads = Permission.READ not in self._open
 
     def require_safe_host_header(self, request: HttpRequest) -> None:
         """Check the `Host` header of a token-free endpoint, to prevent DNS rebinding.
@@ -54,10 +54,10 @@ class Access:
 
     def require_read(self, request: HttpRequest) -> None:
         """Raise `RequestError` unless the client may read this path."""
-        purposes = self._authenticate(request, Purpose.READ, "read_token or rpc_auth")
-        is_for_registering = Purpose.REGISTER in purposes and request.path.startswith(_OWN_NODE_PATHS)
-        if Purpose.READ not in purposes and not is_for_registering:
-            raise _deny(purposes, "read_token")
+        permissions = self._authenticate(request, Permission.READ, "read_token or rpc_auth")
+        is_for_registering = Permission.REGISTER in permissions and request.path.startswith(_OWN_NODE_PATHS)
+        if Permission.READ not in permissions and not is_for_registering:
+            raise _deny(permissions, "read_token")
 
     def may_read(self, request: HttpRequest) -> bool:
         """Return whether a read is allowed."""
@@ -69,19 +69,19 @@ class Access:
 
     def require_write(self, request: HttpRequest) -> None:
         """Raise `RequestError` unless the client may change registrations."""
-        purposes = self._authenticate(request, Purpose.REGISTER, "register_token or rpc_auth")
-        if Purpose.REGISTER not in purposes:
-            raise _deny(purposes, "register_token")
+        permissions = self._authenticate(request, Permission.REGISTER, "register_token or rpc_auth")
+        if Permission.REGISTER not in permissions:
+            raise _deny(permissions, "register_token")
         # HTTP has no TLS, and no application on another host should hold the token that can change keys.
-        if not request.is_local and (Purpose.CONTROL in purposes or Purpose.REGISTER in self._open):
+        if not request.is_local and (Permission.CONTROL in permissions or Permission.REGISTER in self._open):
             text = "Only clients on loopback or a unix socket may register without the agent's register_token."
             raise RequestError(403, text)
 
     def require_control(self, request: HttpRequest) -> None:
         """Raise `RequestError` unless the client is local and may control the agent."""
         # Without rpc_auth no token would help, so the error must not ask for one.
-        is_possible = Purpose.CONTROL in self._open | self._tokens.protected
-        may_command = is_possible and Purpose.CONTROL in self._authenticate(request, Purpose.CONTROL, "rpc_auth")
+        is_possible = Permission.CONTROL in self._open | self._tokens.protected
+        may_command = is_possible and Permission.CONTROL in self._authenticate(request, Permission.CONTROL, "rpc_auth")
         if not (may_command and request.is_local):
             rule = (
                 "Node maintenance drains the whole node, which requires the agent's rpc_auth "
@@ -89,7 +89,7 @@ class Access:
             )
             raise RequestError(403, f"Permission denied: {rule} Alternatively, run serfmp drain.")
 
-    def _authenticate(self, request: HttpRequest, wanted: Purpose, settings: str) -> Purpose:
+    def _authenticate(self, request: HttpRequest, wanted: Permission, settings: str) -> Permission:
         """Return the permissions of the client that sent `request`.
 
         `wanted` is the permission that the endpoint needs. If anonymous clients have that permission, tokens are not
@@ -105,14 +105,14 @@ class Access:
         if not any(given):
             ways = "'Authorization: Bearer TOKEN' or X-Consul-Token"
             raise RequestError(401, f"Send the agent's {settings} as {ways}.")
-        purposes = Purpose.NONE
+        permissions = Permission.NONE
         for token in given:
-            purposes |= self._tokens.find_permissions(token)
-        if not purposes:
+            permissions |= self._tokens.find_permissions(token)
+        if not permissions:
             # After a 401, a browser would forget the password that it has given a proxy.
             status = 403 if scheme.lower() == "basic" else 401
             raise RequestError(status, f"The token does not match the agent's {settings}.")
-        return purposes
+        return permissions
 
     def _require_own_host(self, request: HttpRequest) -> None:
         host = request.headers.get("host", "localhost")
@@ -121,8 +121,8 @@ class Access:
             raise RequestError(403, f"{rule} If you use a proxy, configure it to send 'Host: localhost'.")
 
 
-def _deny(purposes: Purpose, setting: str) -> RequestError:
-    return RequestError(403, f"Permission denied: {describe_permissions(purposes)}. Send the agent's {setting}.")
+def _deny(permissions: Permission, setting: str) -> RequestError:
+    return RequestError(403, f"Permission denied: {describe_permissions(permissions)}. Send the agent's {setting}.")
 
 
 def _is_own_host(text: str) -> bool:

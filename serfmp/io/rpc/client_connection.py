@@ -30,7 +30,7 @@ from serfmp.io.rpc.subscriptions import (
     ItemQueue,
     LogMonitor,
 )
-from serfmp.model.rpc_types import Purpose
+from serfmp.model.rpc_types import Permission
 from serfmp.process.loop import ERROR, READ, WRITE
 from serfmp.process.packing import pack
 from serfmp.wire.errors import WireError
@@ -125,7 +125,7 @@ class Connection:
         """Whether the client has sent the token or, if none is needed, the handshake. Set by `admit`."""
         self.token = ""
         """The token that the client authenticated with. A reload checks it again."""
-        self.purposes = Purpose.NONE
+        self.permissions = Permission.NONE
         self.streams: dict[int, EventStream] = {}
         """Event streams by the sequence number of their requests."""
         self.queries: dict[int, ItemQueue] = {}
@@ -189,16 +189,16 @@ class Connection:
         """The client's level in `serfmp.io.connection_slots`: 0 connected, 1 handshake done, 2 authenticated."""
         return self.handshaken + self.authenticated
 
-    def admit(self, token: str, purposes: Purpose) -> None:
-        """Mark the client as authenticated: allow the command classes in `purposes`, and lift the pre-auth limits."""
-        self.token, self.purposes = token, purposes
+    def admit(self, token: str, permissions: Permission) -> None:
+        """Mark the client as authenticated: grant it `permissions`, and lift the pre-auth limits."""
+        self.token, self.permissions = token, permissions
         self.authenticated = True
         self._deadline.cancel()
         self._reader.limit = VALUE_LIMIT
 
     def revoke(self) -> None:
         """Close the connection because its token is no longer valid. An in-flight `reload` is answered first."""
-        self.purposes = Purpose.NONE
+        self.permissions = Permission.NONE
         if self._in_flight is not None and self._in_flight.command == "reload":
             self._is_revoked = True
             self._unsubscribe()

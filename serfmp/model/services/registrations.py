@@ -16,7 +16,7 @@ from serfmp.model.definitions import REGISTERED_PREFIX, RegisteredCheck, Registr
 from serfmp.model.handler_specs import SocketProbe
 from serfmp.model.services.definition_keys import DefinitionKeys, build_definition
 from serfmp.model.services.registry_rules import is_any_of
-from serfmp.model.services.specs import SHORTEST_PERIOD, CheckSpec, ServiceSpec, aim_check, read_check
+from serfmp.model.services.specs import SHORTEST_PERIOD, CheckSpec, ServiceSpec, bind_check, read_check
 from serfmp.model.services.texts import describe_heartbeat
 from serfmp.text.faults import Fault, FaultsError, at
 from serfmp.text.objects import Option, build, describe, read_object, read_seconds, read_text, readers
@@ -78,7 +78,7 @@ def list_probes(registrations: Iterable[Registration]) -> dict[str, ServiceSpec]
             if check.probe:
                 # The worker tells runs apart by this name. The name of a configured check begins with "check".
                 name = f"registered check {check.id}"
-                spec = aim_check(_read_probe(msgspec.msgpack.encode(check.probe)), name, definition)
+                spec = bind_check(_read_probe(msgspec.msgpack.encode(check.probe)), name, definition)
                 services[REGISTERED_PREFIX + check.id] = ServiceSpec(
                     definition.name.lower(), definition.port, (spec,), definition
                 )
@@ -123,7 +123,7 @@ def parse_check(
     as_given = dict.fromkeys(_PROBE_KEYS, _in_list)  # `read_check` reads these
     found = read_object(value, readers(_CheckKeys) | as_given, find_faults=_find_faults)
     probe: dict[str, Any] = {key: msgspec.convert(found[key], list)[0] for key in _PROBE_KEYS if key in found}
-    action = aim_check(read_check(_AT_ONCE | probe), "", definition).handler.action if probe else None
+    action = bind_check(read_check(_AT_ONCE | probe), "", definition).handler.action if probe else None
     keys, host = build(_CheckKeys, found), action.host if isinstance(action, SocketProbe) else ""
     if is_own_host and not is_any_of(host, definition.address) and is_own_host(host):
         host = "localhost"  # the detector applies the rule, but cannot ask the system

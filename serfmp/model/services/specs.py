@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from serfmp.errors import UserError
 from serfmp.model.definitions import ServiceDefinition
 from serfmp.model.handler_specs import Command, HandlerSpec, PythonCall, SocketProbe, read_command, read_python
-from serfmp.model.run_policy import HOST_KEYS, RunPolicy
+from serfmp.model.run_policy import PYTHON_ONLY_KEYS, RunPolicy
 from serfmp.model.services.definition_keys import DefinitionKeys, build_definition
 from serfmp.model.services.instances import is_service_name
 from serfmp.model.services.probe_specs import HttpKeys, ProbeKeys, build_probe, find_http_faults
@@ -106,7 +106,7 @@ def parse_service(value: object) -> ServiceSpec:
     checks = []
     for number, check in enumerate([given.check] if given.check else given.checks, 1):
         name = f"check {definition.id}" if number == 1 else f"check {definition.id} {number}"
-        checks.append(aim_check(check, name, definition))
+        checks.append(bind_check(check, name, definition))
     is_plain = (
         definition == ServiceDefinition(definition.name, definition.name, definition.port)
         and definition.port
@@ -115,7 +115,7 @@ def parse_service(value: object) -> ServiceSpec:
     return ServiceSpec(definition.name.lower(), definition.port, tuple(checks), None if is_plain else definition)
 
 
-def aim_check(check: CheckSpec, name: str, definition: ServiceDefinition) -> CheckSpec:
+def bind_check(check: CheckSpec, name: str, definition: ServiceDefinition) -> CheckSpec:
     """Return a copy of `check` for the instance `definition`, to be logged as `name`.
 
     A TCP or HTTP check that specifies no host connects to the instance's address.
@@ -143,7 +143,7 @@ def read_check(value: object) -> CheckSpec:
     if isinstance(value, list):
         raise UserError("expected an object, not a list; for several checks, use 'checks'")
     keys = readers(ProbeKeys, _Actions, CheckTiming, HttpKeys)
-    keys |= {key: readers(RunPolicy)[key] for key in (*_COMMAND_KEYS, *HOST_KEYS)}
+    keys |= {key: readers(RunPolicy)[key] for key in (*_COMMAND_KEYS, *PYTHON_ONLY_KEYS)}
     found = read_object(value, keys, find_faults=_find_faults)
     actions, timing = build(_Actions, found), build(CheckTiming, found, *found)
     timing = replace(timing, falls_quickly="fall" not in found, rises_quickly="rise" not in found)
@@ -176,7 +176,7 @@ def _find_faults(found: Mapping[str, object], given: Collection[str]) -> Iterato
             "", f"a check requires exactly one of {', '.join(_ACTIONS)}, but has {' and '.join(kinds) or 'none'}"
         )
     elif "python" not in kinds:
-        yield from (Fault(key, "this key applies only to 'python' checks") for key in HOST_KEYS if key in given)
+        yield from (Fault(key, "this key applies only to 'python' checks") for key in PYTHON_ONLY_KEYS if key in given)
         for key in () if "run" in kinds else _COMMAND_KEYS:
             if key in given:
                 yield Fault(key, "this key applies only to 'run' and 'python' checks")

@@ -32,8 +32,8 @@ from serfmp.model.doubt import (
     Completeness,
     Doubt,
     Facts,
+    LossTracker,
     LostMember,
-    Peak,
     judge,
 )
 from serfmp.model.members import Lifecycle, Member, MemberStatus
@@ -87,7 +87,7 @@ class DoubtTracker:
         is_stored = config.has_state_dir and config.last_list_timeout
         self.file = StoredState(context, LISTS_FILE, self._encode) if is_stored else None
         core.hooks.on_verdict(self._note_verdict)
-        self.peak = Peak(config.last_list_timeout, self._changed.add)
+        self.peak = LossTracker(config.last_list_timeout, self._changed.add)
         self.completeness = Completeness(Doubt.JOINING)
         self._state = saved.doubts
         if saved.doubts is None:
@@ -205,7 +205,7 @@ class DoubtTracker:
             has_exchanged=self._has_exchanged or is_whole_cluster,
             awaits_seeds=awaits_seeds,
             had_cluster=self._had_cluster,
-            has_lists=bool(self._offering),
+            has_last_known=bool(self._offering),
             lacking_records=len(self._awaited_records),
             knows_lost=not self._named_only,
         )

@@ -12,7 +12,7 @@ from serfmp.model import rpc_commands as rpc
 from serfmp.model.check_status import CHECKS_PROCESS, ShowChecks
 from serfmp.model.doubt import Availability, Completeness, Freshness, infer_freshness
 from serfmp.model.requests import CausesRequest, DrainRequest
-from serfmp.model.rpc_types import Purpose
+from serfmp.model.rpc_types import Permission
 from serfmp.model.services.answers import find_availability
 from serfmp.model.services.instances import TAG_PREFIX, Instance, ServiceState, instances_of, service_key
 from serfmp.model.services.records import may_name
@@ -70,7 +70,7 @@ class ServiceCommands(CommandGroup):
 
         def respond(rows: list[CheckStatus] | None, error: str) -> None:
             checks = [row for row in rows or () if name in {"", row.service}]
-            if Purpose.CONTROL not in client.purposes:
+            if Permission.CONTROL not in client.permissions:
                 checks = for_readers(checks)
             stale = [
                 one for member in self._replica.stale() for one in instances_of(member) if name in {"", one.service}

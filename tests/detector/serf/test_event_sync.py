@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from serfmp.detector.effects import AnswerStream
 from serfmp.detector.snapshot import snapshot_lines
-from serfmp.model.core_config import Departures
+from serfmp.model.core_config import Deviations
 from serfmp.model.events import UserEventReceived
 from serfmp.model.requests import JoinRequest
 from serfmp.wire.serf_messages import UserEvent
@@ -14,13 +14,13 @@ from serfmp.wire.serf_state import HASHES_LIMIT
 from serfmp.wire.snapshot import replay as replay_snapshot
 from tests.detector.rig import PORT, Rig, address_of
 
-OLD = Departures(event_hashes=False)
-NEW = Departures()
+OLD = Deviations(event_hashes=False)
+NEW = Deviations()
 
 
-def node(name, events=(), departures=NEW, is_new=False, **config):
+def node(name, events=(), deviations=NEW, is_new=False, **config):
     """Return a node that has received `events`, which are pairs of Lamport time and payload."""
-    rig = Rig(node=name, address=address_of(name), departures=departures, replay_on_join=not is_new, **config)
+    rig = Rig(node=name, address=address_of(name), deviations=deviations, replay_on_join=not is_new, **config)
     receive(rig, events)
     return rig
 
@@ -160,8 +160,8 @@ PAST = st.fixed_dictionaries(
 )
 
 
-def node_with_past(name, past, departures):
-    rig = node(name, past["before"], departures, **past["config"])
+def node_with_past(name, past, deviations):
+    rig = node(name, past["before"], deviations, **past["config"])
     if past["withholds"]:
         rig.core._serf.event_sync.withhold()
     rig.core._serf.events.ring.raise_minimum(min(past["minimum"], rig.core._serf.events.clock.time))
@@ -173,8 +173,8 @@ def node_with_past(name, past, departures):
 @given(PAST, PAST)
 def test_hashes_deliver_what_a_full_exchange_delivers_and_then_no_event_travels(ours, theirs):
     results = []
-    for departures in OLD, NEW:
-        one, other = node_with_past("one", ours, departures), node_with_past("other", theirs, departures)
+    for deviations in OLD, NEW:
+        one, other = node_with_past("one", ours, deviations), node_with_past("other", theirs, deviations)
         exchange(one, other)
         if not ours["config"]["keys"] or not theirs["config"]["keys"]:
             exchange(other, one)  # without a key, a node that is far behind trusts only an exchange that it starts

@@ -10,7 +10,7 @@ from serfmp.detector.effects import AnswerStream, CloseStream, Log, OpenStream, 
 from serfmp.detector.swim import push_pull
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.push_pull import ENCODED_AT_ONCE, INBOUND_LIMIT, LONG_LIST, interval_factor
-from serfmp.model.core_config import Departures
+from serfmp.model.core_config import Deviations
 from serfmp.wire.messages import Ack, Alive, ErrorReply, MessageType, Ping, PushPullNode, decode_packet_message, encode
 from serfmp.wire.packet import PacketFormat
 from serfmp.wire.push_pull import PushPullReader, encode_push_pull
@@ -55,7 +55,7 @@ def test_large_clusters_stretch_the_interval(size: int, factor: int) -> None:
 
 
 def test_state_is_exchanged_with_one_live_member_per_interval() -> None:
-    rig = Rig(reconnect_interval=1e9, departures=Departures(catch_up=False, search=False))
+    rig = Rig(reconnect_interval=1e9, deviations=Deviations(catch_up=False, search=False))
     rig.alive("y")
     rig.dead("y")
     times = []

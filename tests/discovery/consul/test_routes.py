@@ -129,9 +129,9 @@ def test_a_minority_gives_an_empty_list_only_for_a_query_whose_last_list_was_emp
     reader.add("old", offer("l", "long-dead", 4), status=MemberStatus.FAILED)
     reader.add("lost", *lost, status=MemberStatus.FAILED)
     reader.catalog.set_lost("lost", LostMember(make_member("lost", *lost), 0.0))
-    for has_lists in True, False:
-        reader.catalog.set_completeness(Completeness(Doubt.CUT_OFF, "it is cut off", has_lists=has_lists))
-        if was_empty and has_lists:
+    for has_last_known in True, False:
+        reader.catalog.set_completeness(Completeness(Doubt.CUT_OFF, "it is cut off", has_last_known=has_last_known))
+        if was_empty and has_last_known:
             assert (reader.get(target), dict(reader.ask(target).headers)["X-Serfmp-Doubt"]) == ([], "cut-off")
         else:
             with pytest.raises(RequestError, match="it is cut off"):
