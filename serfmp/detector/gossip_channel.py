@@ -53,7 +53,7 @@ The gossip process buffers unacknowledged frames, and this limit keeps its 8 MiB
 
 def receive_frame(packets: ZmqSocket, part: bytes) -> tuple[frame_codec.Envelope, frames.Frame]:
     """Decode a ZeroMQ message from the gossip process, given its first `part`. Read any second part from `packets`."""
-    envelope, frame = frame_codec.open_sealed(part)
+    envelope, frame = frame_codec.decode_with_envelope(part)
     if isinstance(frame, (frames.StreamArrived, frames.StreamResult)) and packets.socket.getsockopt(zmq.RCVMORE):
         # `DetectorFeed` sends a long message as a part of its own.
         frame = structs.replace(frame, message=packets.receive_part_uncopied())
@@ -178,7 +178,9 @@ class GossipChannel:
         return self._write(frame)
 
     def _write(self, frame: frames.Frame) -> bool:
-        return self._network.send(frame_codec.seal(frame_codec.encode(frame), self._child.generation, self._generation))
+        return self._network.send(
+            frame_codec.add_envelope(frame_codec.encode(frame), self._child.generation, self._generation)
+        )
 
     # --- input --------------------------------------------------------------------------------------------------------
 

@@ -326,7 +326,7 @@ class Hub:
 
     def _try_to_send(self, consumer: _Consumer, body: bytes) -> bool:
         return self._socket.send(
-            consumer.name.encode(), frame_codec.seal(body, self._child.generation, consumer.generation)
+            consumer.name.encode(), frame_codec.add_envelope(body, self._child.generation, consumer.generation)
         )
 
     def _retry(self) -> None:
@@ -368,7 +368,7 @@ class Hub:
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def _receive(self, identity: bytes) -> None:
-        envelope, received = frame_codec.open_sealed(self._socket.receive_part())
+        envelope, received = frame_codec.decode_with_envelope(self._socket.receive_part())
         # The message was for an earlier detector. The consumer subscribes again, and repeats its requests.
         if envelope.receiver != self._child.generation:
             return

@@ -193,7 +193,7 @@ class DetectorChannel:
             return
         sent = 0
         for count, body in frame_codec.batch(self._outgoing):
-            if not self._socket.send(frame_codec.seal(body, self._child.generation, self._generation)):
+            if not self._socket.send(frame_codec.add_envelope(body, self._child.generation, self._generation)):
                 self._is_blocked = True
                 self._socket.when_writable(self._unblock)
                 break
@@ -205,7 +205,7 @@ class DetectorChannel:
         self._flush()
 
     def _on_message(self, message: bytes) -> None:
-        envelope, frame = frame_codec.open_sealed(message)
+        envelope, frame = frame_codec.decode_with_envelope(message)
         if envelope.sender == self._generation and envelope.receiver == self._child.generation:
             for received in frame_codec.unbatch(frame):
                 self._receive(received)

@@ -97,12 +97,12 @@ def unbatch(frame: Frame) -> list[Frame]:
     return [decode(body) for body in frame.frames] if type(frame) is FrameBatch else [frame]
 
 
-def seal(body: bytes, sender: int, receiver: int, sequence: int = 0) -> bytes:
+def add_envelope(body: bytes, sender: int, receiver: int, sequence: int = 0) -> bytes:
     """Prefix an encoded frame with its `Envelope` header, made from the other arguments."""
     return _HEADER.pack(sender, receiver, sequence) + body
 
 
-def open_sealed(message: bytes) -> tuple[Envelope, Frame]:
+def decode_with_envelope(message: bytes) -> tuple[Envelope, Frame]:
     """Decode a bus message into its header and frame. Raise `InternalError` if it is malformed."""
     if len(message) < _HEADER.size:
         raise InternalError(f"a {len(message)}-byte message on the bus has no header")

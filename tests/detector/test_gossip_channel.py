@@ -45,7 +45,7 @@ class GossipProcess:
     def send(self, frame: Any) -> None:
         """Send a frame."""
         self.sequence += 1
-        self._push.send(frame_codec.seal(frame_codec.encode(frame), 1, 1, self.sequence))
+        self._push.send(frame_codec.add_envelope(frame_codec.encode(frame), 1, 1, self.sequence))
 
     def send_messages(self, *messages: Message) -> None:
         """Send a frame with a packet for each message."""
@@ -55,7 +55,7 @@ class GossipProcess:
     def frames(self, kind: type) -> list[Any]:
         """Return the frames of a type that the detector has sent so far."""
         while self._pull.poll(0):
-            self.received.append(frame_codec.open_sealed(self._pull.recv())[1])
+            self.received.append(frame_codec.decode_with_envelope(self._pull.recv())[1])
         return [frame for frame in self.received if isinstance(frame, kind)]
 
     def acks(self) -> list[int]:

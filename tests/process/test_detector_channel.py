@@ -133,7 +133,7 @@ def test_unread_messages_of_a_replaced_consumer_are_dropped(pair: Pair) -> None:
         """Exit and connect again while messages wait. ZeroMQ's thread decides which the detector sees first."""
         nonlocal old
         for _ in range(1000):
-            old.send(frame_codec.seal(subscription, pair.consumer.generation, 1))
+            old.send(frame_codec.add_envelope(subscription, pair.consumer.generation, 1))
         old.socket.linger = 1000
         old.close()
         pair.consumer.generation += 1

@@ -76,14 +76,17 @@ def test_whole_numbers_in_a_report_stay_whole() -> None:
 
 @given(st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1))
 def test_the_envelope_contains_generations_and_sequence(sender: int, receiver: int, sequence: int) -> None:
-    message = frame_codec.seal(frame_codec.encode(frames.Fence(7)), sender, receiver, sequence)
-    assert frame_codec.open_sealed(message) == (frame_codec.Envelope(sender, receiver, sequence), frames.Fence(7))
+    message = frame_codec.add_envelope(frame_codec.encode(frames.Fence(7)), sender, receiver, sequence)
+    assert frame_codec.decode_with_envelope(message) == (
+        frame_codec.Envelope(sender, receiver, sequence),
+        frames.Fence(7),
+    )
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", pack([999]), pack([2, "more", "fields"])[:-1], pack(7), pack([0, 1])])
 def test_invalid_bytes_raise_an_internal_error(body: bytes) -> None:
     with pytest.raises(InternalError, match="cannot decode"):
-        frame_codec.open_sealed(frame_codec.seal(body, 1, 1))
+        frame_codec.decode_with_envelope(frame_codec.add_envelope(body, 1, 1))
 
 
 @given(values_of(Request))

@@ -134,8 +134,8 @@ class DetectorFeed:
             return
         while self._waiting:
             sequence, body, message, *_ = self._waiting[0]
-            sealed = frame_codec.seal(body, self._child.generation, self._generation, sequence)
-            if not self._socket.send(*((sealed, message) if message else (sealed,))):
+            enveloped = frame_codec.add_envelope(body, self._child.generation, self._generation, sequence)
+            if not self._socket.send(*((enveloped, message) if message else (enveloped,))):
                 self._socket.when_writable(self._flush)
                 return
             entry = self._waiting.popleft()

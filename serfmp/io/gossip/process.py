@@ -242,7 +242,7 @@ class GossipProcess:
         self._streams.repeat_unanswered()
 
     def _on_message(self, message: bytes) -> None:
-        envelope, frame = frame_codec.open_sealed(message)
+        envelope, frame = frame_codec.decode_with_envelope(message)
         if envelope.receiver == self._child.generation:
             self._handle(frame)
         else:
