@@ -49,9 +49,9 @@ class FollowedCluster:
         """When to next poll the agent's stale service data, which changes without triggering events."""
         self._own = ""
         self._stats: Mapping[str, str] = {}
-        """The `serf` section of the agent's statistics, as of the last `look`."""
+        """The `serf` section of the agent's statistics, as of the last `fetch_view`."""
         self._verdicts = Verdicts()
-        """The agent's assessment of how fresh its service data is, as of the last `look`."""
+        """The agent's assessment of how fresh its service data is, as of the last `fetch_view`."""
         self.usable: frozenset[str] | None = None
         """The services with a usable instance. None until `services()` runs, or if the agent's data may be stale."""
         self._has_changed = False
@@ -88,7 +88,7 @@ class FollowedCluster:
         has_changed, self._has_changed = self._has_changed, False
         return has_changed
 
-    def look(self) -> tuple[View, list[Node]]:
+    def fetch_view(self) -> tuple[View, list[Node]]:
         """Fetch the agent's state, and its members sorted by name. Raise `ClientError` if a request fails."""
         # Before and after all other reads: meanwhile the agent may lose contact, or find the members.
         before = self._read_stale()
@@ -129,7 +129,7 @@ class FollowedCluster:
     def services(
         self, *, has_file: bool, trusts_new: bool, is_forced: bool, last_usable: frozenset[str] | None
     ) -> ServiceMap:
-        """Return the service instances that `look()` last fetched, for use in a template.
+        """Return the service instances that `fetch_view()` last fetched, for use in a template.
 
         The result raises `HeldError` when a template accesses a service about which the agent lacks reliable data.
         `is_forced` disables this protection, and `trusts_new` disables it for a newly started agent without seeds. See

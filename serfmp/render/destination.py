@@ -1,6 +1,6 @@
 """Writes rendered files, with the same safeguards as the agent's own files (`serfmp.system.paths`).
 
-`.NAME.lock` beside the file belongs to one renderer at a time, and contains the saved render state (`Memory`) as JSON.
+`.NAME.lock` beside the file belongs to one renderer at a time, and contains the saved `RenderState` as JSON.
 Older versions left it empty, or wrote `reload` while a reload was pending. `.NAME.new` holds new content while the
 template's check command validates it. If the renderer cannot write to the directory, these two helper files go in a
 private temporary directory.
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from serfmp.config.template import Template
 from serfmp.config.text_files import read_bytes
 from serfmp.errors import UserError
-from serfmp.render.plan import Memory
+from serfmp.render.plan import RenderState
 from serfmp.system.files import NONBLOCK, find_group, find_name_fault, find_user, lock, own_user, set_rights
 from serfmp.system.paths import containing_directory, open_file, replace_file, temporary_base, write_at
 from serfmp.system.survivors import Survivors
@@ -44,7 +44,7 @@ class Destination:
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self.memory = Memory()
+        self.state = RenderState()
         self._lock = -1
         self._stem = ""
         """Path of the lock file without `.lock`."""
@@ -89,10 +89,10 @@ class Destination:
             except BlockingIOError:
                 raise LockedError(f"{self.path}: another renderer is already managing this file") from None
             size = os.fstat(descriptor).st_size  # `read` allocates all that it is asked for
-            known, self.memory = self.memory, _decode(file.read(min(size, SIZE_LIMIT)))
+            known, self.state = self.state, _decode(file.read(min(size, SIZE_LIMIT)))
             self.close()
             self._lock, self._stem = os.dup(descriptor), stem
-        if locks and self.memory == Memory():
+        if locks and self.state == RenderState():
             self._store(known)  # the lock file was removed, or the path leads to a new directory
 
     def close(self) -> None:
@@ -101,40 +101,40 @@ class Destination:
             os.close(self._lock)
             self._lock = -1
 
-    def remember(self, memory: Memory) -> None:
-        """Save the render state, except for `memory.survivors`, which only `note_killed` may update."""
-        self._store(replace(memory, survivors=self.memory.survivors))
+    def remember(self, state: RenderState) -> None:
+        """Save the render state, except for `state.survivors`, which only `note_killed` may update."""
+        self._store(replace(state, survivors=self.state.survivors))
 
     def find_refusal(self, command: str) -> str:
         """Return an error message if unkillable processes from earlier runs block `command`, or ""."""
-        return Survivors(self.memory.survivors.get(_digest(command), ())).find_refusal()
+        return Survivors(self.state.survivors.get(_digest(command), ())).find_refusal()
 
     def note_killed(self, command: str, pids: Iterable[int]) -> None:
         """Save the pids of a command being killed, so that a later renderer process can check for survivors."""
-        found = {key: Survivors(runs) for key, runs in self.memory.survivors.items()}
+        found = {key: Survivors(runs) for key, runs in self.state.survivors.items()}
         for survivors in found.values():
             survivors.forget_ended()
         found.setdefault(_digest(command), Survivors()).add(pids)
         with suppress(UserError):  # the attempt must go on, to restore its files
-            self._store(replace(self.memory, survivors={key: one.runs for key, one in found.items() if one.runs}))
+            self._store(replace(self.state, survivors={key: one.runs for key, one in found.items() if one.runs}))
 
-    def _store(self, memory: Memory) -> None:
-        if memory != self.memory:
-            data = json.dumps(msgspec.structs.asdict(memory), default=sorted).encode()  # sets become lists
+    def _store(self, state: RenderState) -> None:
+        if state != self.state:
+            data = json.dumps(msgspec.structs.asdict(state), default=sorted).encode()  # sets become lists
             with _explained("write", f"{self._stem}.lock"):
-                # It grows first, so that a full disk leaves the old memory. Blanks behind JSON are valid.
+                # It grows first, so that a full disk leaves the old state. Blanks behind JSON are valid.
                 size = os.fstat(self._lock).st_size
                 write_at(self._lock, b" " * (len(data) - size), size)
                 write_at(self._lock, data.ljust(size), 0)
                 os.ftruncate(self._lock, len(data))
-            self.memory = memory
+            self.state = state
 
     def read(self) -> tuple[bytes | None, int]:
         """Return the file's content (None if missing) and saved version number. If none was saved, use the mtime."""
         with _explained("read", self.path), suppress(FileNotFoundError):
             content = read_bytes(self.path, SIZE_LIMIT, opener=open_file, regular_only=True)
-            return content, self.memory.serial or int(Path(self.path).stat().st_mtime)
-        return None, self.memory.serial or 0
+            return content, self.state.serial or int(Path(self.path).stat().st_mtime)
+        return None, self.state.serial or 0
 
     def has_rights(self, template: Template) -> bool:
         """Return whether the file has the mode and owner configured for its template."""
@@ -201,12 +201,12 @@ def _digest(command: str) -> str:
     return short_digest(command.encode(errors="surrogateescape"))
 
 
-def _decode(stored: bytes) -> Memory:
+def _decode(stored: bytes) -> RenderState:
     """Decode the saved render state. Unparsable text is taken to mean that the reload command must still run."""
     try:
-        return msgspec.convert(json.loads(stored), Memory)
+        return msgspec.convert(json.loads(stored), RenderState)
     except (ValueError, RecursionError):
-        return Memory(is_owed=bool(stored.strip()))
+        return RenderState(is_owed=bool(stored.strip()))
 
 
 @contextmanager

@@ -5,7 +5,7 @@ due, and `draft` renders each file in memory. `change` validates and writes the 
 restores the old files if that fails. There are two guarantees:
 
 1. A member is removed from a file only when it is known to be gone. A restarted agent knows no members until it has
-   joined, so `require_evidence` compares its member list with the list saved at the last render (`Memory`).
+   joined, so `require_complete_view` compares its member list with the list saved at the last render (`RenderState`).
 2. Every failed update is retried. Before writing a file, the renderer records that a reload is pending (*owed*). That
    flag survives renderer restarts, and is cleared when the reload command succeeds.
 """
@@ -69,7 +69,7 @@ class View(NamedTuple):
         return len(self.statuses) > 1 and not self.is_joining
 
 
-class Memory(msgspec.Struct, frozen=True):
+class RenderState(msgspec.Struct, frozen=True):
     """Per-file state that persists across renderer runs. It is stored as JSON: add fields only with defaults."""
 
     is_owed: bool = False
@@ -113,10 +113,10 @@ class File(Protocol):
     """A destination file. Any method may raise `UserError`, in which case it has changed nothing."""
 
     path: str
-    memory: Memory
+    state: RenderState
 
-    def remember(self, memory: Memory) -> None:
-        """Persist `memory` as the file's new state."""
+    def remember(self, state: RenderState) -> None:
+        """Persist `state` as the file's new state."""
 
     def read(self) -> tuple[bytes | None, int]:
         """Return the file's content (None if it does not exist) and its version number (`serial`)."""
@@ -203,12 +203,12 @@ def draft(template: Template, file: File, render: Callable[[int], bytes], now: f
     return Draft(template, file, old, serial, render(following), following)
 
 
-def require_evidence(item: Draft, view: View) -> None:
+def require_complete_view(item: Draft, view: View) -> None:
     """Raise `HeldError` if a rendered file may omit members that the agent has yet to discover.
 
     An agent that has just restarted knows only itself. Rendering that view would empty a load balancer.
     """
-    template, memory, path = item.template, item.file.memory, item.file.path
+    template, state, path = item.template, item.file.state, item.file.path
     alive = sum(status == "alive" for status in view.statuses.values())
     if alive < template.min_members:
         verb = "is" if alive == 1 else "are"
@@ -225,25 +225,25 @@ def require_evidence(item: Draft, view: View) -> None:
 
     # The agent that the file was made from has seen each missing member go. Holding the file would keep dead backends.
     # That does not apply if the agent reports that it has not joined.
-    is_same_agent = abs(view.started - memory.started) <= (0 if view.is_joining is None else SAME_START)
+    is_same_agent = abs(view.started - state.started) <= (0 if view.is_joining is None else SAME_START)
     if is_same_agent and not view.must_join:
         return
 
     # A rebuilt first host has no seeds, so it looks like a new cluster until the others find it. If its file came with
     # the image, only the size shows that members are missing.
-    may_be_found = memory.members is None and view.is_unattended and view.is_new and is_early
+    may_be_found = state.members is None and view.is_unattended and view.is_new and is_early
     shrinks = item.new.count(b"\n") < item.old.count(b"\n") or len(item.new) < len(item.old)
     if may_be_found and shrinks:
         raise HeldError(f"{path} was not updated: it would shrink, and {JUST_STARTED}")
 
-    if _may_lack_members(item.old, item.new, memory, view):
+    if _may_lack_members(item.old, item.new, state, view):
         _wait_for_members(item, view)
 
 
-def _may_lack_members(old: bytes, new: bytes, memory: Memory, view: View) -> bool:
+def _may_lack_members(old: bytes, new: bytes, state: RenderState, view: View) -> bool:
     """Return whether a restarted agent may still be missing members that the previous render used."""
-    if memory.members is not None:
-        missing, known = len(memory.members - view.statuses.keys()), len(memory.members)
+    if state.members is not None:
+        missing, known = len(state.members - view.statuses.keys()), len(state.members)
         # An agent that has joined learns nothing of members that went while it was down, so some may be missing.
         return missing > 0 and bool(view.is_joining or 2 * missing >= known)
     # Someone else wrote the file, so its members are unknown.
@@ -255,17 +255,17 @@ def _may_lack_members(old: bytes, new: bytes, memory: Memory, view: View) -> boo
 
 def _wait_for_members(item: Draft, view: View) -> None:
     """Postpone the update by raising `HeldError` while the agent may still rediscover missing members."""
-    timeout, memory, path = item.template.join_timeout, item.file.memory, item.file.path
+    timeout, state, path = item.template.join_timeout, item.file.state, item.file.path
     if view.must_join:  # not a guess: the agent says so itself
         raise HeldError(f"{path} was not updated: {NOT_JOINED}; run serfmp doctor to see why")
     # With Serf, `started` is the start of the connection. Each run from cron would begin the wait again.
-    since = min(view.started, memory.held_since or math.inf) if view.is_joining is None else view.started
+    since = min(view.started, state.held_since or math.inf) if view.is_joining is None else view.started
     if view.now >= since + timeout:
         return
     if not view.has_joined:
         raise HeldError(f"{path} will not be updated for up to {timeout:g}s (join_timeout): {NOT_JOINED}")
     # The agent may have joined only a seed that has restarted too, and meet the others a moment later.
-    if view.now < _joined_at(memory, view) + PARTIAL_WAIT:
+    if view.now < _joined_at(state, view) + PARTIAL_WAIT:
         reason = (
             "the agent has not yet rediscovered most of its previous members; if they are gone, temporarily set "
             'join_timeout = "1s" for the template and reload, or restart the renderer with -join-timeout=1s'
@@ -273,9 +273,9 @@ def _wait_for_members(item: Draft, view: View) -> None:
         raise HeldError(f"{path} will not be updated for up to {min(timeout, PARTIAL_WAIT):g}s: {reason}")
 
 
-def _joined_at(memory: Memory, view: View) -> float:
-    is_of_former_agent = view.is_joining is not None and (memory.joined_at or 0.0) < view.started
-    return view.now if is_of_former_agent else memory.joined_at or view.now
+def _joined_at(state: RenderState, view: View) -> float:
+    is_of_former_agent = view.is_joining is not None and (state.joined_at or 0.0) < view.started
+    return view.now if is_of_former_agent else state.joined_at or view.now
 
 
 def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, bool]:
@@ -286,12 +286,12 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
     """
     try:
         for item in drafts:
-            require_evidence(item, view)
+            require_complete_view(item, view)
     except HeldError:
         for item in drafts:  # the files wait together, not one after another
-            memory = item.file.memory
-            joined_at = _joined_at(memory, view) if view.has_joined else None
-            item.file.remember(replace(memory, held_since=memory.held_since or view.now, joined_at=joined_at))
+            state = item.file.state
+            joined_at = _joined_at(state, view) if view.has_joined else None
+            item.file.remember(replace(state, held_since=state.held_since or view.now, joined_at=joined_at))
         raise
     changed = [item for item in drafts if item.new != item.old]
     members = frozenset(name for name, status in view.statuses.items() if status == "alive" and name != view.own)
@@ -299,14 +299,14 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
     timeout = max(item.template.reload_timeout for item in drafts)
     withholds_token = any(item.template.withhold_secrets for item in drafts)
     reload = ShellCommand(drafts[0].template.reload, timeout, withholds_token=withholds_token)
-    must_reload = bool(reload.text and (changed or any(item.file.memory.is_owed for item in drafts)))
+    must_reload = bool(reload.text and (changed or any(item.file.state.is_owed for item in drafts)))
     if changed or must_reload:  # a killed renderer may have left files that it had not checked together
         yield from _Installation(members, is_owed=must_reload).run(drafts)
     if must_reload and (failure := (yield reload)):
         yield from _undo(drafts, reload, failure)
     for item in drafts:
-        usable = item.file.memory.usable if view.usable is None else view.usable
-        made = replace(item.file.memory, serial=item.serial, members=members, started=view.started, usable=usable)
+        usable = item.file.state.usable if view.usable is None else view.usable
+        made = replace(item.file.state, serial=item.serial, members=members, started=view.started, usable=usable)
         item.file.remember(replace(made, is_owed=False, held_since=None, joined_at=None))
     for item in drafts:
         if item.new == item.old and not item.file.has_rights(item.template):
@@ -326,7 +326,7 @@ class _Installation:
     def __init__(self, members: frozenset[str], *, is_owed: bool) -> None:
         self._members = members
         self._is_owed = is_owed
-        self._written: list[tuple[Draft, Memory]] = []
+        self._written: list[tuple[Draft, RenderState]] = []
         """The files written so far, each with its previous saved state, in case they must be restored."""
         self._results: dict[str, str] = {}
         """Cached results of check commands by path: an error, or "". Writing another file invalidates them."""
@@ -390,30 +390,30 @@ class _Installation:
 
         Either the old or the new content may end up in use, so the saved member list covers both.
         """
-        file, memory = item.file, item.file.memory
+        file, state = item.file, item.file.state
         if item.old is None:
             members: frozenset[str] | None = self._members
         else:
-            members = None if memory.members is None else memory.members | self._members
-        file.remember(replace(memory, is_owed=self._is_owed, serial=item.serial, members=members))
+            members = None if state.members is None else state.members | self._members
+        file.remember(replace(state, is_owed=self._is_owed, serial=item.serial, members=members))
         try:
             file.write(item.new, item.template)
         except UserError:
             if file.read()[0] == item.old:
-                file.remember(memory)
+                file.remember(state)
             else:  # the file is already in place if only the directory sync failed
-                self._written.append((item, memory))
+                self._written.append((item, state))
             raise
-        self._written.append((item, memory))
+        self._written.append((item, state))
         self._results = {path: failure for path, failure in self._results.items() if path == file.path}
 
     def _take_back(self) -> None:
-        for item, memory in self._written:
+        for item, state in self._written:
             if item.old is None:
                 item.file.remove()
             else:
                 item.file.write(item.old, item.template)
-            item.file.remember(memory)
+            item.file.remember(state)
 
 
 def _restore(drafts: Sequence[Draft]) -> list[Draft]:
@@ -421,7 +421,7 @@ def _restore(drafts: Sequence[Draft]) -> list[Draft]:
     restored = [item for item in drafts if item.old is not None and item.old != item.new]
     for item in restored:
         item.file.write(item.old or b"", item.template)
-        item.file.remember(replace(item.file.memory, serial=item.old_serial))
+        item.file.remember(replace(item.file.state, serial=item.old_serial))
     return restored
 
 
@@ -434,7 +434,7 @@ def _undo(drafts: Sequence[Draft], reload: ShellCommand, failure: str) -> Genera
     second = yield reload
     if not second:
         for item in drafts:
-            item.file.remember(replace(item.file.memory, is_owed=False))
+            item.file.remember(replace(item.file.state, is_owed=False))
     files = "file was" if len(restored) == 1 else "files were"
     result = f"the next reload {second}" if second else "the service was reloaded"
     raise UserError(f"{text}\nThe previous {files} restored, and {result}")

@@ -164,7 +164,7 @@ class Renderer:
         if self._mode is Mode.HANDLER:
             group.parts = [(part[0], self._keep_source(*part), part[2]) for part in group.parts]
         with self._interruptible():
-            view, nodes = self._cluster.look()
+            view, nodes = self._cluster.fetch_view()
             gives_up = self._gives_up and view.must_join
             view = view._replace(is_unattended=self._mode is not Mode.ONCE, must_join=view.must_join and not gives_up)
             values = cache(self._cluster.values)
@@ -175,9 +175,9 @@ class Renderer:
                 read_services = partial(
                     self._cluster.services,
                     has_file=exists,
-                    trusts_new=is_late or exists or not view.is_unattended,  # `require_evidence` protects a file
+                    trusts_new=is_late or exists or not view.is_unattended,  # `require_complete_view` protects a file
                     is_forced=gives_up and is_late,
-                    last_usable=file.memory.usable,
+                    last_usable=file.state.usable,
                 )
                 render = partial(source.render, nodes, view.own, read_values=read_values, read_services=read_services)
                 try:
@@ -191,12 +191,12 @@ class Renderer:
 
         If that version does not compile, return it once to report the error, then fall back to the last good version.
         """
-        memory, load_id = file.memory, os.environ.get(LOAD_ID, "")
-        if not load_id or memory.load_id != load_id or not memory.texts:
-            texts = source.texts if source.error is None else memory.texts
-            file.remember(replace(memory, load_id=load_id, texts=dict(texts)))
+        state, load_id = file.state, os.environ.get(LOAD_ID, "")
+        if not load_id or state.load_id != load_id or not state.texts:
+            texts = source.texts if source.error is None else state.texts
+            file.remember(replace(state, load_id=load_id, texts=dict(texts)))
             return source  # a mistake fails this run, so that the agent logs it; the retry has the old template
-        return self._read_source(template, memory.texts)
+        return self._read_source(template, state.texts)
 
     def check(self) -> None:
         """Raise `UserError` if a reload by SIGHUP would reject the settings or a template."""

@@ -8,7 +8,7 @@ import pytest
 from serfmp.config.template import Template
 from serfmp.errors import UserError
 from serfmp.render.destination import Destination, LockedError
-from serfmp.render.plan import Memory, View, change, draft
+from serfmp.render.plan import RenderState, View, change, draft
 from serfmp.system.posix.commands import with_argument
 
 needs_root = pytest.mark.root
@@ -66,9 +66,9 @@ def test_a_lock_file_of_the_first_format_or_a_damaged_one_loses_no_reload(tmp_pa
 
 
 def test_the_memory_outlives_the_renderer_and_the_removal_of_the_lock_file(tmp_path):
-    memory, file = Memory(True, 5, frozenset({"a", "k\udcf6ln"}), 7, 1.5), Destination(str(tmp_path / "a"))
+    state, file = RenderState(True, 5, frozenset({"a", "k\udcf6ln"}), 7, 1.5), Destination(str(tmp_path / "a"))
     file.open()
-    file.remember(memory)
+    file.remember(state)
     (tmp_path / ".a.lock").unlink()
     file.open()
     following = Destination(file.path)
@@ -77,7 +77,7 @@ def test_the_memory_outlives_the_renderer_and_the_removal_of_the_lock_file(tmp_p
     file.close()
     following.open()
     following.close()
-    assert following.memory == memory
+    assert following.state == state
 
 
 def test_links_are_followed_again_for_each_write(tmp_path):

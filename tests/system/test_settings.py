@@ -17,7 +17,7 @@ from serfmp.config.template import Template
 from serfmp.detector.snapshot import SnapshotFile
 from serfmp.process.state_files import DamagedFileError, read_state, write_state
 from serfmp.render.destination import Destination, LockedError
-from serfmp.render.plan import Memory
+from serfmp.render.plan import RenderState
 from serfmp.render.settings import parse_template
 from serfmp.system import BACK_END
 
@@ -111,12 +111,12 @@ def test_a_state_file_keeps_all_bytes_and_is_set_aside_if_damaged(tmp_path: Path
 def test_a_destination_has_one_renderer_and_keeps_its_memory(tmp_path: Path) -> None:
     first, second = Destination(str(tmp_path / "a")), Destination(str(tmp_path / "a"))
     first.open()
-    first.remember(Memory(is_owed=True))
+    first.remember(RenderState(is_owed=True))
     first.write(b"new\n", Template(**RENDER))
     first.back_up(b"old\n", Template(**RENDER))
     with pytest.raises(LockedError):
         second.open()
     first.close()
     second.open()
-    assert (second.memory.is_owed, second.read()[0], (tmp_path / "a.bak").read_bytes()) == (True, b"new\n", b"old\n")
+    assert (second.state.is_owed, second.read()[0], (tmp_path / "a.bak").read_bytes()) == (True, b"new\n", b"old\n")
     second.close()

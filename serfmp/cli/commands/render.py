@@ -19,7 +19,7 @@ from serfmp.client.watch import MemberWatch
 from serfmp.config.template import CHECKS, Template
 from serfmp.errors import UserError
 from serfmp.render.cluster import FollowedCluster
-from serfmp.render.plan import Draft, HeldError, require_evidence
+from serfmp.render.plan import Draft, HeldError, require_complete_view
 from serfmp.render.renderer import Mode, Renderer
 from serfmp.render.settings import parse_template, read_templates
 from serfmp.render.status import UnitStatus
@@ -124,7 +124,7 @@ def run(
                 with explained("Error reading members"):
                     drafts = list(renderer.preview())
                 for draft, view in drafts:
-                    require_evidence(draft, view)
+                    require_complete_view(draft, view)
             except HeldError as error:
                 _log("WARN", str(error))
                 return HELD_CODE
