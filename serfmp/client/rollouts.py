@@ -207,7 +207,7 @@ class Rollouts:
         self._on_progress = on_progress
         self._on_warning = on_warning
         self._reconnect = reconnect
-        self._host = _ClientContext(client, on_warning)
+        self._context = _ClientContext(client, on_warning)
         self._requests: list[Query] = []
         """The rollout protocol's queries that may still be open. `settle` waits for them."""
 
@@ -279,10 +279,10 @@ class Rollouts:
     @_client_errors()
     def check(self, plan: RolloutPlan, *, replace: bool = False) -> tuple[str, ...]:
         """Do a dry run, and return the problems that would prevent `run` from starting."""
-        progress, host = RolloutProgress(plan), _ClientContext(self.client, self._on_warning)
+        progress, context = RolloutProgress(plan), _ClientContext(self.client, self._on_warning)
         # Planning has waited for the records.
-        read_view = partial(host.read_view, self.client, plan, needs_records=False, force=plan.force)
-        self._run(RolloutDriver(procedures.rehearse(progress, host, replace=replace)), read_view, lambda: None)
+        read_view = partial(context.read_view, self.client, plan, needs_records=False, force=plan.force)
+        self._run(RolloutDriver(procedures.dry_run(progress, context, replace=replace)), read_view, lambda: None)
         self._warn(progress.warnings)
         return tuple(progress.problems)
 
@@ -295,7 +295,7 @@ class Rollouts:
         `kill=True` to terminate them instead.
         """
         progress = RolloutProgress(plan)
-        return self._follow(progress, procedures.begin(progress, self._host, replace=replace, kill=kill))
+        return self._follow(progress, procedures.begin(progress, self._context, replace=replace, kill=kill))
 
     @_client_errors()
     def resume(self, rollout: str, skip: Sequence[str] = (), *, force: bool = False) -> RolloutReport:
@@ -306,14 +306,14 @@ class Rollouts:
         progress = RolloutProgress(plan, skip, force=force)
         if not progress.force and (refusal := describe_refusal(self.client.stats()["serf"])):
             raise UserError(f"Cannot resume: {refusal}")
-        return self._verify_kept(self._follow(progress, procedures.resume(progress, self._host)))
+        return self._verify_kept(self._follow(progress, procedures.resume(progress, self._context)))
 
     def interrupt(self) -> None:
         """Ask `run` or `resume` to return once the nodes currently being deployed finish. Does not block.
 
         A signal handler, `on_progress` or another thread may call this.
         """
-        self._host.is_interrupted = True
+        self._context.is_interrupted = True
 
     @_client_errors()
     def show(self, rollout: str) -> RolloutReport:
@@ -357,9 +357,9 @@ class Rollouts:
         """
         progress = self._find_all(rollout, must_be_unique=True)
         self._drive(procedures.abort(progress, self._absent(progress.plan), kill=kill))
-        host = _ClientContext(self.client, self._on_warning)
-        read_view = partial(host.read_view, self.client, progress.plan, needs_records=False, force=False)
-        self._run(RolloutDriver(procedures.name_drains(progress, host)), read_view, lambda: None)
+        context = _ClientContext(self.client, self._on_warning)
+        read_view = partial(context.read_view, self.client, progress.plan, needs_records=False, force=False)
+        self._run(RolloutDriver(procedures.warn_of_drained(progress, context)), read_view, lambda: None)
         return self._with_members(progress.report())
 
     @_client_errors()
@@ -415,7 +415,7 @@ class Rollouts:
         releases, problems = kept_releases.read(self.client)
         members = read_members(self.client)
         matching = [member for release in releases.values() for member in release.select(members)]
-        gather = Survey(ListRuns(wants_last_runs=True, history=History.NONE), planning.tagged_members(matching))
+        gather = Survey(ListRuns(wants_last_runs=True, history=History.NONE), planning.orchestration_members(matching))
         self._drive(step for step in [gather])
         doubt = _find_doubt(self.client)
         if releases and doubt:
@@ -457,7 +457,7 @@ class Rollouts:
         return summaries, survey.replies
 
     def _orchestration_members(self) -> Collection[str]:
-        members = planning.tagged_members(read_members(self.client))
+        members = planning.orchestration_members(read_members(self.client))
         if not members:
             raise UserError(
                 "No live member stores rollout records: start the agents with -orchestration, "
@@ -547,7 +547,7 @@ class Rollouts:
         needs_records = progress.plan.spares_last_instance and not progress.force
 
         def read_view() -> None:
-            self._host.read_view(self.client, progress.plan, needs_records=needs_records, force=progress.force)
+            self._context.read_view(self.client, progress.plan, needs_records=needs_records, force=progress.force)
 
         first_client = self.client
         try:
@@ -573,17 +573,17 @@ class Rollouts:
             )
             return progress.report()
         finally:
-            self._host = _ClientContext(self.client, self._on_warning)
+            self._context = _ClientContext(self.client, self._on_warning)
 
     def _is_in_own_run(self, progress: RolloutProgress) -> bool:
-        own = progress.targets.get(self._host.node)
+        own = progress.targets.get(self._context.node)
         return own is not None and (own.phase is Phase.STARTING or own.status.state in ACTIVE)
 
     def _connect_again(self, error: ClientError, seconds: float) -> float:
         """Try to reconnect for up to `seconds`, and return the time taken. Raise `error` on failure."""
         began = time.monotonic()
         warn_at = began + min(SLOW_RESTART, seconds / 2)
-        while self._reconnect and time.monotonic() < began + seconds and not self._host.is_interrupted:
+        while self._reconnect and time.monotonic() < began + seconds and not self._context.is_interrupted:
             if time.monotonic() >= warn_at:
                 warn_at = math.inf
                 left = began + seconds - time.monotonic()
@@ -593,8 +593,8 @@ class Rollouts:
                 client = self._reconnect()
                 self.client.close()
                 self.client, self._requests = client, []
-                self._host.client = client
-                self._host.on_reconnect()
+                self._context.client = client
+                self._context.on_reconnect()
                 return time.monotonic() - began
         raise error
 

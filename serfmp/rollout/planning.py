@@ -120,7 +120,7 @@ def make_plan(
 
     targets = tuple(sorted(states, key=rank))
     first_canary = next((position for position, node in enumerate(targets) if can_be_canary(node)), 0)
-    tagged = tagged_members(members)
+    tagged = orchestration_members(members)
     untagged = tuple(sorted(set(targets).difference(tagged)))
     if ends_agent and untagged:
         flag = "-reboot" if options.reboot else "-restart"
@@ -257,7 +257,7 @@ def find_newcomers(plan: RolloutPlan, members: Iterable[KnownMember]) -> tuple[s
     return tuple(sorted(living.difference(plan.targets, plan.left_out)))
 
 
-def tagged_members(members: Iterable[KnownMember]) -> list[str]:
+def orchestration_members(members: Iterable[KnownMember]) -> list[str]:
     """Return the names of the live members that have orchestration enabled."""
     return sorted(member.name for member in members if member.status == "alive" and has_orchestration(member.tags))
 

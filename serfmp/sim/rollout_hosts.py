@@ -288,14 +288,14 @@ class SimulatedTagged(SimulatedTarget):
     def _start(self, runs: Iterable[StoredRun]) -> None:
         self._node = RolloutNode(self, self, runs)
         self.catch_up = self._node.releases = CatchUp(self, self, self._node)
-        self.catch_up.look()
+        self.catch_up.reconcile()
 
     def receive_release(self, release: KeptRelease) -> None:
         """Record the release that this host should run, unless it knows a newer one."""
         present = self.releases.get(release.name)
         if present is None or (release.serial, release.id) >= (present.serial, present.id):
             self.releases[release.name] = release
-            self.catch_up.look()
+            self.catch_up.reconcile()
 
     def own(self) -> KnownMember:
         """Return this host's own entry in the member list."""
@@ -460,7 +460,7 @@ class SimulatedTagged(SimulatedTarget):
     def begin_gate(self, services: Collection[str]) -> None:
         """Do nothing: the simulation knows the services' health after a deploy without running checks."""
 
-    def hurry(self, services: Collection[str], every: float) -> None:
+    def run_extra_checks(self, services: Collection[str], every: float) -> None:
         """Do nothing: the simulation knows the services' health without running checks."""
 
     def failing(self) -> dict[str, str]:

@@ -39,7 +39,7 @@ from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import FINISHED, RELAPSE, EndRun, NodeStatus, RolloutPlan, RunState, decode, unpack_plan
 from serfmp.rollout.node.run_store import StoredRun
-from serfmp.rollout.planning import RolloutOptions, make_plan, tagged_members
+from serfmp.rollout.planning import RolloutOptions, make_plan, orchestration_members
 from serfmp.rollout.steps import Procedure
 from serfmp.sim.fleets import FleetHistory
 from serfmp.sim.invariants import BrokenError
@@ -219,7 +219,7 @@ class RolloutHistory:
         command = self._command(f"resumes {rollout}, skipping {skip}")
 
         def procedure() -> Procedure[None]:
-            packed = yield from status_queries.find(rollout, tagged_members(self._world.members()))
+            packed = yield from status_queries.find(rollout, orchestration_members(self._world.members()))
             progress = RolloutProgress(unpack_plan(packed), skip)
             self._watch(command, progress)
             yield from procedures.resume(progress, command)
@@ -392,7 +392,7 @@ class RolloutHistory:
             self._scheduler.after(STOP_TIME, check)
 
     def _compare_words(self) -> Procedure[None]:
-        summaries, _ = yield from status_queries.list_all(tagged_members(self._world.members()))
+        summaries, _ = yield from status_queries.list_all(orchestration_members(self._world.members()))
         for summary in summaries:
             progress = RolloutProgress(self._plans[summary.task.id])
             yield from status_queries.refresh(progress, progress.plan.participants)

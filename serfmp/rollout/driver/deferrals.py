@@ -70,7 +70,7 @@ class Deferrals:
             target = progress.targets[name]
             # A target with a conflict may be in a planned reboot. Any other was silent because it had gone down.
             if name in absent and not (target.conflict or name in self._free_at or progress.plan.is_named(name)):
-                target.lose(absent[name])
+                target.mark_absent(absent[name])
                 continue
             self.deferred_at.setdefault(name, now)
             # A delayed request or another driver may have started it.

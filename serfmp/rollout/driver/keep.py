@@ -15,7 +15,7 @@ from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import CATCH_UP_LEVEL, SECONDS_LIMIT, UNTAGGED_LIMIT, RunState, ShowRun
-from serfmp.rollout.planning import find_newcomers, fits, tagged_members
+from serfmp.rollout.planning import find_newcomers, fits, orchestration_members
 from serfmp.rollout.steps import Gather, Procedure
 
 
@@ -40,7 +40,7 @@ def find_admitted(progress: RolloutProgress, members: Sequence[KnownMember]) -> 
 
 
 def _find_candidates(progress: RolloutProgress, members: Sequence[KnownMember]) -> list[str]:
-    return sorted(set(find_newcomers(progress.plan, members)).intersection(tagged_members(members)))
+    return sorted(set(find_newcomers(progress.plan, members)).intersection(orchestration_members(members)))
 
 
 def find_unaided(progress: RolloutProgress) -> list[str]:

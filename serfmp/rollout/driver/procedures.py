@@ -16,17 +16,17 @@ from serfmp.rollout.driver.keep import find_admitted, find_late, find_unaided
 from serfmp.rollout.driver.refusals import (
     CLAIMED,
     ask_excluded,
-    blame,
     can_go_on,
     describe_refusal,
-    excuse_absent,
     explain,
+    report_refusals,
+    skip_absent,
 )
 from serfmp.rollout.driver.slot import POLL
-from serfmp.rollout.driver.status_queries import OLD_AGENT, absorb, find, find_forgetful, refresh
+from serfmp.rollout.driver.status_queries import OLD_AGENT, absorb, find, find_nodes_that_evicted, refresh
 from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
-from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
+from serfmp.rollout.driver.tracker import DriverContext, RolloutProgress
 from serfmp.rollout.driver.window import RolloutWindow
 from serfmp.rollout.messages import (
     ACTIVE,
@@ -43,7 +43,7 @@ from serfmp.rollout.messages import (
     pack_plan,
     unpack_plan,
 )
-from serfmp.rollout.planning import find_newcomers, tagged_members
+from serfmp.rollout.planning import find_newcomers, orchestration_members
 from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutStatus
 from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
 from serfmp.rollout.texts import grouped, names, time_span
@@ -51,7 +51,9 @@ from serfmp.rollout.texts import grouped, names, time_span
 ENDED_ELSEWHERE: Final = "the rollout was ended by another command"
 
 
-def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False, kill: bool = False) -> Procedure[None]:
+def begin(
+    progress: RolloutProgress, context: DriverContext, *, replace: bool = False, kill: bool = False
+) -> Procedure[None]:
     """Reserve a new rollout's name on its nodes, then run the rollout. Cancel the rollout if a node is not ready.
 
     `replace` aborts other rollouts that hold the name, and waits for their handlers; `kill` terminates them instead.
@@ -59,17 +61,17 @@ def begin(progress: RolloutProgress, host: DriverHost, *, replace: bool = False,
     progress.is_driving = True
     replace |= progress.plan.rollback
     progress.kills = kill and progress.plan.rollback
-    if (yield from _claim(progress, host, progress.plan.participants, replace=replace, kill=kill)):
-        window = yield from _run(progress, host)
+    if (yield from _claim(progress, context, progress.plan.participants, replace=replace, kill=kill)):
+        window = yield from _run(progress, context)
         if not window.is_blocked or progress.has_started or any(one.observed for one in progress.targets.values()):
             return
     progress.is_driving = False
     progress.outcome = RolloutOutcome.REFUSED
     # The nodes that did not respond to the claim are named already. If one has the claim, the next rollout ends it.
-    yield from end(progress, _absent(progress, host) | progress.silent)
+    yield from end(progress, _absent(progress, context) | progress.silent)
 
 
-def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = False) -> Procedure[None]:
+def dry_run(progress: RolloutProgress, context: DriverContext, *, replace: bool = False) -> Procedure[None]:
     """Do a dry run: record the problems that would make `begin` fail, and warn about targets that cannot be checked."""
     plan = progress.plan
     replace |= plan.rollback
@@ -77,22 +79,22 @@ def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = Fal
     gather = Gather([ShowRun(plan.task.id, probe=plan.task.name)], tagged)
     yield gather
     absorb(progress, gather)
-    refused = yield from excuse_absent(progress, host, gather.refusals)
+    refused = yield from skip_absent(progress, context, gather.refusals)
     claims = {node: found for node, text in refused.items() if (found := CLAIMED.match(text))}
     for rollout in sorted({found[2] for found in claims.values()}):
         claimed = [node for node, found in claims.items() if found[2] == rollout]
         other = None if replace else (yield from _find_claimant(progress, rollout, claimed))
-        has_ended = other is not None and (yield from _has_ended(other, host))
+        has_ended = other is not None and (yield from _has_ended(other, context))
         for node in claimed:
             if replace or (has_ended and claims[node][1] == "holds"):
                 del refused[node]
-    if can_go_on(progress, host, refused):
+    if can_go_on(progress, context, refused):
         _defer_unclaimed(progress, refused)
     else:
-        explain(progress, host, refused, replace=replace)
-    yield from ask_excluded(progress, host)
+        explain(progress, context, refused, replace=replace)
+    yield from ask_excluded(progress, context)
     health = TargetHealth(progress)
-    health.look(host.view(), 0.0)
+    health.update(context.view(), 0.0)
     if not progress.counted:
         progress.add_problems(f"all targets are down: {names(plan.targets)}; try again when one is back")
     # There is no way to know in advance which instances `replace` will put back into service.
@@ -107,14 +109,14 @@ def rehearse(progress: RolloutProgress, host: DriverHost, *, replace: bool = Fal
         progress.warn(f"{text}, so the handler cannot be checked in advance")
 
 
-def resume(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
+def resume(progress: RolloutProgress, context: DriverContext) -> Procedure[None]:
     """Continue a rollout. If a participant is not ready, start nothing."""
-    yield from find_admitted(progress, host.view().members)
+    yield from find_admitted(progress, context.view().members)
     plan = progress.plan
-    replies = yield from refresh(progress, plan.participants, _absent(progress, host))
-    if progress.ended or (yield from find_forgetful(replies)):
+    replies = yield from refresh(progress, plan.participants, _absent(progress, context))
+    if progress.ended or (yield from find_nodes_that_evicted(replies)):
         progress.add_problems("the rollout has ended and cannot be resumed; start a new one")
-        yield from end(progress, _absent(progress, host))
+        yield from end(progress, _absent(progress, context))
         return
     needed = set(map(progress.recorder, progress.counted)) - {""}
     refused = {node: SILENT for node in needed if node not in replies}
@@ -122,17 +124,17 @@ def resume(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
         if node in needed and (reply.error or not reply.has_plan):
             refused[node] = reply.error or "has no record of this rollout, and may already have run the handler"
     if not plan.task.reboot:  # there, an absent target may be in its run
-        refused = yield from excuse_absent(progress, host, refused)
-    if can_go_on(progress, host, refused):  # only `begin` may claim them
+        refused = yield from skip_absent(progress, context, refused)
+    if can_go_on(progress, context, refused):  # only `begin` may claim them
         for node, reason in refused.items():
             progress.targets[node].pass_over(reason)
     elif refused:
-        blame(progress, host, refused)
+        report_refusals(progress, context, refused)
         progress.silent.update(refused)
         progress.outcome = RolloutOutcome.REFUSED
         return
     progress.is_driving = True
-    yield from _run(progress, host)
+    yield from _run(progress, context)
 
 
 def end(
@@ -175,18 +177,23 @@ def abort(progress: RolloutProgress, absent: Collection[str] = (), *, kill: bool
     return is_confirmed
 
 
-def _absent(progress: RolloutProgress, host: DriverHost) -> set[str]:
+def _absent(progress: RolloutProgress, context: DriverContext) -> set[str]:
     """Return the nodes from which no reply is expected, such as those that are down."""
     left_out = {*progress.find(Phase.ABSENT), *progress.find(Phase.PASSED_OVER)}
     left_out |= {name for name, target in progress.targets.items() if not target.is_claimed}
-    return left_out.union(host.view().find_absent(progress.plan.participants))
+    return left_out.union(context.view().find_absent(progress.plan.participants))
 
 
 # --- claims -----------------------------------------------------------------------------------------------------------
 
 
 def _claim(
-    progress: RolloutProgress, host: DriverHost, nodes: Sequence[str], *, replace: bool = False, kill: bool = False
+    progress: RolloutProgress,
+    context: DriverContext,
+    nodes: Sequence[str],
+    *,
+    replace: bool = False,
+    kill: bool = False,
 ) -> Procedure[bool]:
     """Send the plan to `nodes`, and return whether the rollout can proceed.
 
@@ -202,18 +209,18 @@ def _claim(
         gather = Gather(requests, nodes)
         yield gather
         absorb(progress, gather)
-        refused = unready | (yield from excuse_absent(progress, host, gather.refusals))
+        refused = unready | (yield from skip_absent(progress, context, gather.refusals))
         claimants = {node: found[2] for node, text in refused.items() if (found := CLAIMED.match(text))}
         unready = {node: text for node, text in refused.items() if node not in claimants}
-        if not refused or (unready and not plan.rollback) or host.is_interrupted or progress.ended:
+        if not refused or (unready and not plan.rollback) or context.is_interrupted or progress.ended:
             break
         nodes = tuple(claimants)
         if others := sorted(set(claimants.values()) - handled):
             for other in others:
                 claimed = [node for node in claimants if claimants[node] == other]
-                is_cleared &= yield from _clear(progress, other, claimed, host, replace=replace, kill=kill)
+                is_cleared &= yield from _clear(progress, other, claimed, context, replace=replace, kill=kill)
             handled.update(others)
-        elif is_cleared and can_go_on(progress, host, refused):
+        elif is_cleared and can_go_on(progress, context, refused):
             _defer_unclaimed(progress, refused)
             return True
         elif claimants and waits_left > 0:
@@ -226,7 +233,7 @@ def _claim(
             yield Wait(POLL)
         else:
             break
-    explain(progress, host, refused, replace=replace)
+    explain(progress, context, refused, replace=replace)
     return not refused
 
 
@@ -239,7 +246,7 @@ def _defer_unclaimed(progress: RolloutProgress, refused: dict[str, str]) -> None
 
 
 def _clear(
-    progress: RolloutProgress, rollout: str, claimed: list[str], host: DriverHost, *, replace: bool, kill: bool
+    progress: RolloutProgress, rollout: str, claimed: list[str], context: DriverContext, *, replace: bool, kill: bool
 ) -> Procedure[bool]:
     """End the earlier `rollout` that blocks the `claimed` nodes, provided that it has finished or `replace` is set.
 
@@ -248,22 +255,22 @@ def _clear(
     other = yield from _find_claimant(progress, rollout, claimed)
     if other is None:
         return False
-    yield from find_admitted(other, host.view().members)
+    yield from find_admitted(other, context.view().members)
     if other.plan.task.keep:
         other.admit(claimed)  # a newcomer that does not match any more
-    absent = _absent(other, host) | (progress.silent if progress.plan.rollback else set())
+    absent = _absent(other, context) | (progress.silent if progress.plan.rollback else set())
     if replace:
         yield from abort(other, absent, kill=kill)
         started = {node for node, target in other.targets.items() if target.is_started}
         if other.plan.task.payload == progress.plan.task.payload:
-            progress.suspects |= {node for node in started if other.targets[node].stored.state in ACTIVE}
+            progress.stuck_on_payload |= {node for node in started if other.targets[node].stored.state in ACTIVE}
         if progress.plan.rollback and (outside := started.difference(progress.plan.targets, absent)):
             other.warn(f"it also ran on {names(outside)}, which this rollback does not cover")
             if not progress.plan.nodes:  # with -node, the operator has chosen the hosts
                 progress.uncovered |= outside
         for text in (*other.problems, *other.warnings):
             progress.warn(f"replaced rollout {rollout}: {text}")
-    elif (yield from _has_ended(other, host)):
+    elif (yield from _has_ended(other, context)):
         yield from end(other, absent)
     return True
 
@@ -276,16 +283,18 @@ def _find_claimant(progress: RolloutProgress, rollout: str, claimed: list[str]) 
         return None
 
 
-def _has_ended(other: RolloutProgress, host: DriverHost) -> Procedure[bool]:
+def _has_ended(other: RolloutProgress, context: DriverContext) -> Procedure[bool]:
     """Return whether another rollout, which holds the same name, is over."""
-    replies = yield from refresh(other, other.plan.participants, _absent(other, host))
-    return bool(other.ended or other.report().status is RolloutStatus.OK or (yield from find_forgetful(replies)))
+    replies = yield from refresh(other, other.plan.participants, _absent(other, context))
+    return bool(
+        other.ended or other.report().status is RolloutStatus.OK or (yield from find_nodes_that_evicted(replies))
+    )
 
 
 # --- running ----------------------------------------------------------------------------------------------------------
 
 
-def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow]:
+def _run(progress: RolloutProgress, context: DriverContext) -> Procedure[RolloutWindow]:
     plan = progress.plan
     old = [target for target in plan.targets if progress.levels.get(target) == 0 and target not in progress.untagged]
     if old and plan.task.service:
@@ -297,79 +306,81 @@ def _run(progress: RolloutProgress, host: DriverHost) -> Procedure[RolloutWindow
     hasty = [node for node in progress.counted if progress.levels.get(node, 0) < GATE_SOAK_LEVEL]
     if plan.task.gate_soak and hasty:
         progress.warn(f"nodes with an older serfmp or without orchestration ignore this -soak: {names(hasty)}")
-    yield from ask_excluded(progress, host)
-    drained = host.view().find_drained(plan.targets)
-    window = RolloutWindow(progress, host)
+    yield from ask_excluded(progress, context)
+    drained = context.view().find_drained(plan.targets)
+    window = RolloutWindow(progress, context)
     yield window
-    has_all = yield from _take_in(progress, host, window)
+    has_all = yield from _deploy_to_late_hosts(progress, context, window)
     progress.waits = []
     if left_behind := _describe_left_behind(progress):
         progress.add_problems(
             left_behind, kind=ProblemKind.PASSED_OVER if progress.find(Phase.PASSED_OVER) else ProblemKind.NONE
         )
     if not progress.ended:
-        yield from _drain_canaries(progress, host, window.find_fallen_canaries())
+        yield from _drain_canaries(progress, context, window.find_fallen_canaries())
         # Before the release is stored, all nodes are asked, because any of them may know of an abort.
-        yield from _look_again(progress, host, is_over=_is_over(progress, window) and not plan.task.keep)
+        yield from _poll_before_exit(progress, context, is_over=_is_over(progress, window) and not plan.task.keep)
     progress.is_driving = False
     if progress.ended:
         # Another command has ended the rollout. Nodes that missed this would hold its name until the next one.
-        yield from end(progress, _absent(progress, host))
+        yield from end(progress, _absent(progress, context))
         is_cut_short = any(progress.status(target).state is RunState.WAITING for target in progress.counted)
         # If a second driver has merely finished first, all is well, and this command must not report a problem.
         if is_cut_short or (progress.is_aborted and not progress.verdict):
             progress.add_problems(ENDED_ELSEWHERE, kind=ProblemKind.ENDED_ELSEWHERE)
     elif has_all and _is_over(progress, window):
-        yield from _conclude(progress, host)
-    yield from name_drains(progress, host, [one for one in drained if progress.status(one).state is RunState.OK])
+        yield from _conclude(progress, context)
+    yield from warn_of_drained(progress, context, [one for one in drained if progress.status(one).state is RunState.OK])
     return window
 
 
-def _take_in(progress: RolloutProgress, host: DriverHost, window: RolloutWindow) -> Procedure[bool]:
+def _deploy_to_late_hosts(progress: RolloutProgress, context: DriverContext, window: RolloutWindow) -> Procedure[bool]:
     """Deploy to hosts that joined or came back mid-rollout. Return False if any such host still awaits its turn."""
     tried: set[str] = set()  # silent since the last run; asking a flapping host whenever it returns would never end
     while progress.plan.task.keep:
         yield Wait(0.0 if window.is_halted else VIEW_AGE)  # for a view with the hosts that joined during the last run
-        late = [node for node in find_late(progress, host.view()) if node not in tried]
+        late = [node for node in find_late(progress, context.view()) if node not in tried]
         if not late or window.is_halted:
             return not late
         # Newcomers cannot know that the rollout was replaced, and would install its release over the newer one.
-        yield from refresh(progress, progress.plan.participants, _absent(progress, host))
+        yield from refresh(progress, progress.plan.participants, _absent(progress, context))
         if progress.ended:
             return False
         # A host that refuses does not become a target, so a resume can claim it again.
-        claim = RolloutProgress(progress.plan.following(host.known_serial(progress.plan.task.name)))
+        claim = RolloutProgress(progress.plan.following(context.known_serial(progress.plan.task.name)))
         claim.admit(late)
-        is_claimed = yield from _claim(claim, host, late)
+        is_claimed = yield from _claim(claim, context, late)
         progress.add_problems(*claim.problems, kind=claim.kinds)
         if not is_claimed:
             return False
         ready = [node for node in late if claim.targets[node].phase is not Phase.ABSENT]
         tried = set() if ready else tried.union(late)
         progress.admit(late)  # also the silent ones: the claim may still reach them, and then the end must, too
-        progress.lose(claim.find(Phase.ABSENT))
+        progress.mark_absent(claim.find(Phase.ABSENT))
         _defer_unclaimed(progress, claim.find(Phase.DEFERRED))
         window.admit(ready)
         yield window
     return True
 
 
-def _keep(progress: RolloutProgress, host: DriverHost) -> bool:
+def _keep(progress: RolloutProgress, context: DriverContext) -> bool:
     """Store the release for new hosts to install. Return whether that is known to have succeeded."""
-    cure, error = host.keep(progress)
+    cure, error = context.keep(progress)
     if error:
         success = "" if progress.plan.rollback else "all nodes succeeded, but "
         text = f"{success}new hosts may not install the release: {error}"
         progress.add_problems(text, kind=ProblemKind.UNVERIFIED_RELEASE | cure)
         return False
     progress.is_kept = True
-    untagged = set(find_newcomers(progress.plan, host.view().members)).difference(tagged_members(host.view().members))
+    untagged = set(find_newcomers(progress.plan, context.view().members)).difference(
+        orchestration_members(context.view().members)
+    )
     if unaided := untagged.union(find_unaided(progress)):
         progress.warn(f"hosts with an older serfmp or without orchestration will not catch up: {names(unaided)}")
     return True
 
 
-def _conclude(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
+def _conclude(progress: RolloutProgress, context: DriverContext) -> Procedure[None]:
     """End a rollout whose targets have all finished, and store its result on the nodes.
 
     If another command's abort reaches the nodes first, the rollout may count as aborted instead.
@@ -377,34 +388,36 @@ def _conclude(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
     verdict = _find_verdict(progress)
     is_kept = progress.plan.task.keep
     is_good = verdict == VERDICT_OK or rollback.may_keep(progress)
-    if is_kept and not (is_good and _keep(progress, host)):
+    if is_kept and not (is_good and _keep(progress, context)):
         return  # the rollout stays open, so that a resume can skip the failed nodes, or repeat the write
     if is_kept or verdict != VERDICT_OK:
         progress.verdict = verdict
-    yield from end(progress, _absent(progress, host), verdict=verdict)
+    yield from end(progress, _absent(progress, context), verdict=verdict)
     if not progress.is_aborted:
         progress.verdict = progress.verdict or verdict  # nodes of level 0 do not repeat it
     elif not progress.verdict:
         progress.add_problems(ENDED_ELSEWHERE, kind=ProblemKind.ENDED_ELSEWHERE)
 
 
-def _drain_canaries(progress: RolloutProgress, host: DriverHost, canaries: list[str]) -> Procedure[None]:
+def _drain_canaries(progress: RolloutProgress, context: DriverContext, canaries: list[str]) -> Procedure[None]:
     """Drain canaries that turned unhealthy after their deploy.
 
     Otherwise an application in a crash loop would get requests whenever its checks briefly pass.
     """
-    yield Gather([ShowRun(progress.plan.task.id, drain=True)], canaries, absent=_absent(progress, host))
-    for _ in range(round(SETTLE / POLL)):  # for `name_drains`, which reads the tags
-        if len(host.view().find_drained(canaries)) == len(canaries):
+    yield Gather([ShowRun(progress.plan.task.id, drain=True)], canaries, absent=_absent(progress, context))
+    for _ in range(round(SETTLE / POLL)):  # for `warn_of_drained`, which reads the tags
+        if len(context.view().find_drained(canaries)) == len(canaries):
             break
         yield Wait(POLL)
 
 
-def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collection[str] = ()) -> Procedure[None]:
+def warn_of_drained(
+    progress: RolloutProgress, context: DriverContext, succeeded: Collection[str] = ()
+) -> Procedure[None]:
     """Warn about targets that remain drained. First wait briefly for successful and canceled targets to undrain."""
     withdrawn = [name for name, target in progress.targets.items() if target.stored.version and not target.is_started]
     for _ in range(round(SETTLE / POLL)):
-        if not host.view().find_drained([*succeeded, *withdrawn], with_maintenance=False):
+        if not context.view().find_drained([*succeeded, *withdrawn], with_maintenance=False):
             break
         yield Wait(POLL)
     # Other successful targets look drained only because their undrain has not propagated yet.
@@ -412,20 +425,20 @@ def name_drains(progress: RolloutProgress, host: DriverHost, succeeded: Collecti
     # A target that never got its turn was drained by whatever keeps it busy, and must stay so.
     busy = {*progress.moved, *progress.conflicts}
     others = [target for target in others if progress.targets[target].is_started or target not in busy]
-    drained = host.view().find_drained([*succeeded, *others], with_maintenance=False)
+    drained = context.view().find_drained([*succeeded, *others], with_maintenance=False)
     remedy = "to restore it, run 'serfmp undrain' there once it is fit to serve"
     for text in grouped({node: f"still has {', '.join(drained[node])} drained; {remedy}" for node in drained}):
         progress.warn(text)
 
 
-def _look_again(progress: RolloutProgress, host: DriverHost, *, is_over: bool) -> Procedure[None]:
+def _poll_before_exit(progress: RolloutProgress, context: DriverContext, *, is_over: bool) -> Procedure[None]:
     """Poll the targets one last time before this command exits.
 
     If the rollout is complete (`is_over`), poll only those that passed health checks. Otherwise the poll also tells the
     targets that this command is exiting.
     """
     succeeded = [one for one in progress.counted if progress.status(one).state is RunState.OK]
-    watched = {one for one in succeeded if progress.targets[one].stored.verified and not host.view().has_left(one)}
+    watched = {one for one in succeeded if progress.targets[one].stored.verified and not context.view().has_left(one)}
     if occupied := watched.intersection(progress.conflicts):
         progress.warn(
             f"another rollout has taken {names(occupied)} out of service, and is now "
@@ -434,10 +447,14 @@ def _look_again(progress: RolloutProgress, host: DriverHost, *, is_over: bool) -
         watched -= occupied
     # Another driver may have got further, and a target that is silent is not known to run any more.
     nodes = watched if is_over else set(map(progress.recorder, progress.counted)) - {""}
-    replies = yield from refresh(progress, sorted(nodes), _absent(progress, host) - watched, None if is_over else 0.0)
+    replies = yield from refresh(
+        progress, sorted(nodes), _absent(progress, context) - watched, None if is_over else 0.0
+    )
     for target in sorted(watched.difference(replies)):
-        if not host.view().has_left(target):
-            progress.targets[target].judge(RunState.UNKNOWN, "it passed its health gate, but has stopped responding")
+        if not context.view().has_left(target):
+            progress.targets[target].mark_failed(
+                RunState.UNKNOWN, "it passed its health gate, but has stopped responding"
+            )
 
 
 def _is_over(progress: RolloutProgress, window: RolloutWindow) -> bool:

@@ -8,9 +8,9 @@ from typing import Final
 from serfmp.model.services.instances import ServiceState
 from serfmp.rollout.driver.slot import POLL
 from serfmp.rollout.driver.target import Phase
-from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
+from serfmp.rollout.driver.tracker import DriverContext, RolloutProgress
 from serfmp.rollout.messages import NO_HANDLER, ShowRun
-from serfmp.rollout.planning import tagged_members
+from serfmp.rollout.planning import orchestration_members
 from serfmp.rollout.progress import ProblemKind
 from serfmp.rollout.steps import SILENT, Gather, Procedure, Wait
 from serfmp.rollout.texts import grouped, names, skip_flags, time_span
@@ -37,7 +37,9 @@ def describe_refusal(refusal: str) -> str:
     return f"is still running its handler for rollout {found[2]} (-kill terminates it)"
 
 
-def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> Procedure[dict[str, str]]:
+def skip_absent(
+    progress: RolloutProgress, context: DriverContext, refused: dict[str, str]
+) -> Procedure[dict[str, str]]:
     """Skip the unresponsive targets that turn out to have failed or left the cluster.
 
     Return `refused` (error messages by node) without those targets.
@@ -47,10 +49,10 @@ def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str
     waits_left = 0 if plan.rollback else round(DETECTION / POLL)  # a rollback defers them instead
     while True:
         # One failure is enough. Hosts that block incoming traffic rejoin again and again, and rarely fail together.
-        progress.lose(host.view().find_absent(silent))
+        progress.mark_absent(context.view().find_absent(silent))
         absent = progress.find(Phase.ABSENT)
         silent = [node for node in silent if node not in absent]
-        if host.is_interrupted or host.view().doubt or not silent or not waits_left:
+        if context.is_interrupted or context.view().doubt or not silent or not waits_left:
             break
         waits_left -= 1
         wait = f"Waiting up to {time_span(DETECTION)} to find out whether unresponsive nodes are down: {names(silent)}"
@@ -60,13 +62,13 @@ def excuse_absent(progress: RolloutProgress, host: DriverHost, refused: dict[str
     return {node: reason for node, reason in refused.items() if node not in absent}
 
 
-def ask_excluded(progress: RolloutProgress, host: DriverHost) -> Procedure[None]:
+def ask_excluded(progress: RolloutProgress, context: DriverContext) -> Procedure[None]:
     """Query the hosts excluded with -skip, so that unresponsive ones are not counted as healthy instances.
 
     Operators may skip a host either to keep it handling traffic, or because it has stopped responding.
     """
-    plan, view = progress.plan, host.view()
-    excluded = sorted(set(plan.left_out).intersection(tagged_members(view.members)))
+    plan, view = progress.plan, context.view()
+    excluded = sorted(set(plan.left_out).intersection(orchestration_members(view.members)))
     serving = [node for node in excluded if ServiceState.PASSING in view.services(node, plan.task.service).values()]
     if plan.spares_last_instance and serving:
         gather = Gather([ShowRun(plan.task.id)], serving)
@@ -74,31 +76,31 @@ def ask_excluded(progress: RolloutProgress, host: DriverHost) -> Procedure[None]
         progress.silent.update(gather.silent)
 
 
-def blame(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> None:
+def report_refusals(progress: RolloutProgress, context: DriverContext, refused: dict[str, str]) -> None:
     """Report why nodes did not accept the rollout. Blame the local agent if it may be partitioned."""
-    if _is_agent_to_blame(host, refused):
-        progress.add_problems(host.view().doubt, kind=host.doubt_kind)
+    if _is_agent_to_blame(context, refused):
+        progress.add_problems(context.view().doubt, kind=context.doubt_kind)
     else:
         texts = {node: _HOLDS.sub(r"has not finished rollout \2 of \1; ", text) for node, text in refused.items()}
         progress.add_problems(*grouped(texts))
 
 
-def _is_agent_to_blame(host: DriverHost, refused: dict[str, str]) -> bool:
+def _is_agent_to_blame(context: DriverContext, refused: dict[str, str]) -> bool:
     """Return whether the local agent may be at fault for missing responses, for example because it is partitioned."""
-    return bool(host.view().doubt) and SILENT in refused.values()
+    return bool(context.view().doubt) and SILENT in refused.values()
 
 
-def can_go_on(progress: RolloutProgress, host: DriverHost, refused: dict[str, str]) -> bool:
+def can_go_on(progress: RolloutProgress, context: DriverContext, refused: dict[str, str]) -> bool:
     """Return whether the rollout can continue without the nodes that rejected its plan. Only a rollback can."""
     has_target = any(target not in refused for target in progress.counted)
     has_keeper = progress.plan.keeper not in refused
-    return progress.plan.rollback and has_target and has_keeper and not _is_agent_to_blame(host, refused)
+    return progress.plan.rollback and has_target and has_keeper and not _is_agent_to_blame(context, refused)
 
 
-def explain(progress: RolloutProgress, host: DriverHost, refused: dict[str, str], *, replace: bool) -> None:
+def explain(progress: RolloutProgress, context: DriverContext, refused: dict[str, str], *, replace: bool) -> None:
     """Record why nodes refused a new rollout, and how the operator can proceed."""
-    blame(progress, host, refused)
-    if _is_agent_to_blame(host, refused):
+    report_refusals(progress, context, refused)
+    if _is_agent_to_blame(context, refused):
         return
     others = {node for node, text in refused.items() if replace or not CLAIMED.match(text)}
     if len(others) < len(refused):

@@ -31,7 +31,7 @@ from serfmp.rollout.steps import Procedure, Survey
 from serfmp.rollout.texts import filter_flags, names, release_label, suggest_rollout, time_span
 from serfmp.text.quoting import shell_line
 
-_REFUTING: Final = frozenset({RunState.FAILED, RunState.UNHEALTHY})
+_BAD_RELEASE_STATES: Final = frozenset({RunState.FAILED, RunState.UNHEALTHY})
 """The node states that point to a bad release. An interruption or an unresponsive host says nothing about it."""
 
 _IF_HUNG: Final = "if it is a deploy that hangs"
@@ -182,7 +182,10 @@ def _advise_again(
     plan, task = report.plan, report.plan.task
     again, riskier = _repeat(report, kept)
     missed = _reach_uncovered(report)
-    refuted = [*(node for node, status in report.nodes.items() if status.state in _REFUTING), *find_hung(report)]
+    refuted = [
+        *(node for node, status in report.nodes.items() if status.state in _BAD_RELEASE_STATES),
+        *find_hung(report),
+    ]
     if not refuted:
         is_installed = report.counts.keys() == {RunState.OK}
         if is_installed and (missed or ProblemKind.UNVERIFIED_RELEASE in report.kinds):

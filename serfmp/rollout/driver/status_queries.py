@@ -84,7 +84,7 @@ def refresh(
     return gather.replies
 
 
-def find_forgetful(replies: dict[str, Reply]) -> Procedure[list[str]]:
+def find_nodes_that_evicted(replies: dict[str, Reply]) -> Procedure[list[str]]:
     """Return the nodes that may have deleted their record of the rollout to make room.
 
     Nodes delete only ended rollouts. This misses nodes whose storage is full of unlisted, self-started deploys.

@@ -81,7 +81,7 @@ class Target:
         if status.version >= self.stored.version:
             self.stored = status
 
-    def judge(self, state: RunState, reason: str) -> None:
+    def mark_failed(self, state: RunState, reason: str) -> None:
         """Count the target as failed, regardless of what it reported."""
         self.judged = self.judged or replace(self.status, state=state, detail=describe_end(reason))
 
@@ -99,7 +99,7 @@ class Target:
         """Postpone the target until it is ready to start, and record why."""
         self.phase, self.reason = Phase.DEFERRED, reason
 
-    def lose(self, member_status: str) -> None:
+    def mark_absent(self, member_status: str) -> None:
         """Continue without the target, because it is down or has left."""
         self.phase, self.reason = Phase.ABSENT, member_status
 

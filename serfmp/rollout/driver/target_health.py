@@ -28,7 +28,7 @@ TRUST: Final = 2.0
 
 
 class TargetHealth:
-    """Tracks the health of a rollout's targets. Call `look` before the other methods."""
+    """Tracks the health of a rollout's targets. Call `update` before the other methods."""
 
     view: ClusterView
 
@@ -55,7 +55,7 @@ class TargetHealth:
         self._counted = list(dict.fromkeys([*self._counted, *targets]))
         self._unfailed |= {target for target in targets if self._progress.status(target).state not in FAILURES}
 
-    def look(self, view: ClusterView, now: float) -> None:
+    def update(self, view: ClusterView, now: float) -> None:
         """Check that the successfully deployed targets are still healthy in `view`.
 
         An unhealthy target is listed in `unsure` at first, and marked as failed after `SETTLE` seconds.
@@ -66,7 +66,7 @@ class TargetHealth:
         elif self._task.gate:
             for target in self._counted:
                 if self._progress.status(target).state is RunState.OK:
-                    self._look_at(target, now)
+                    self._update_target(target, now)
 
     def on_reply(self, node: str, reply: Reply) -> None:
         """If a node reports being healthy, ignore gossip to the contrary for `TRUST` seconds."""
@@ -216,7 +216,7 @@ class TargetHealth:
         services = self._started[target] if target in self._started else self.view.services(target)
         return [name for name, state in services.items() if state is ServiceState.PASSING and only in {"", name}]
 
-    def _look_at(self, target: str, now: float) -> None:
+    def _update_target(self, target: str, now: float) -> None:
         # A leave, a drain and another rollout's restart are no fault of the release.
         # The end of this rollout's own drain may not have arrived either.
         is_planned = self.view.has_left(target) or bool(self._progress.targets[target].conflict)
@@ -230,6 +230,6 @@ class TargetHealth:
             self._trusted_until.pop(target, None)
         elif now >= self._trusted_until.get(target, -math.inf):
             if now >= self._troubled_at.setdefault(target, now) + SETTLE:
-                self._progress.targets[target].judge(RunState.UNHEALTHY, f"{RELAPSE}: {trouble}")
+                self._progress.targets[target].mark_failed(RunState.UNHEALTHY, f"{RELAPSE}: {trouble}")
             else:
                 self.unsure.append(target)

@@ -38,7 +38,7 @@ class RolloutProgress:
         self.targets = {name: self._make_target(name) for name in plan.targets}
         self.moved: dict[str, None] = {}
         """The targets that were moved to the end of the deploy order because they could not start on their turn."""
-        self.suspects: set[str] = set()
+        self.stuck_on_payload: set[str] = set()
         """Nodes stuck in an earlier attempt to install the same payload, which suggests that the payload is bad."""
         self.uncovered: set[str] = set()
         """Nodes that got the bad release but do not match the rollback's filters. If any exist, the rollback fails."""
@@ -113,10 +113,10 @@ class RolloutProgress:
         self.targets[target].defer(reason)
         self.move_last(target)
 
-    def lose(self, absent: Mapping[str, str]) -> None:
+    def mark_absent(self, absent: Mapping[str, str]) -> None:
         """Continue without these targets, which are down or have left."""
         for name, status in absent.items():
-            self.targets[name].lose(status)
+            self.targets[name].mark_absent(status)
 
     def admit(self, nodes: Sequence[str]) -> None:
         """Add new or returning hosts to the rollout."""
@@ -152,7 +152,7 @@ class RolloutProgress:
             if reply.status is not None and node not in self.untagged:
                 target.update(reply.status)
                 if reply.relapse:
-                    target.judge(RunState.UNHEALTHY, reply.relapse)
+                    target.mark_failed(RunState.UNHEALTHY, reply.relapse)
         for mark in reply.marks if node == self.plan.keeper else ():
             if mark.position < len(self.plan.targets) and self.plan.targets[mark.position] in self.untagged:
                 self.targets[self.plan.targets[mark.position]].update(mark.status)
@@ -255,7 +255,7 @@ class RolloutProgress:
                 return replace(status, state=RunState.SKIPPED if has_ended else state)
 
 
-class DriverHost(Protocol):
+class DriverContext(Protocol):
     """Gives a rollout command access to the clock, member list and stored releases."""
 
     token: int

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from serfmp.rollout.driver.slot import DUE, POLL_AGAIN, Slot
 from serfmp.rollout.driver.target_health import TargetHealth
-from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
+from serfmp.rollout.driver.tracker import DriverContext, RolloutProgress
 from serfmp.rollout.messages import QUERY_TIME, Mark, MarkRun, NodeStatus, Reply, RunState, describe_end
 from serfmp.rollout.steps import RolloutQuery, ask
 
@@ -28,10 +28,14 @@ class UntaggedTargets:
     """
 
     def __init__(
-        self, progress: RolloutProgress, host: DriverHost, health: TargetHealth, on_reply: Callable[[str, Reply], None]
+        self,
+        progress: RolloutProgress,
+        context: DriverContext,
+        health: TargetHealth,
+        on_reply: Callable[[str, Reply], None],
     ) -> None:
         self._progress = progress
-        self._host = host
+        self._context = context
         self._health = health
         self._on_reply = on_reply
         self._task = progress.plan.task
@@ -56,7 +60,7 @@ class UntaggedTargets:
         # An old win is not used: this process may have been stopped for longer than the keeper waits.
         if not self._keeper or now < slot.won_at + QUERY_TIME:
             return self._send_plain(slot, now)
-        return self._mark(slot, NodeStatus(RunState.RUNNING, started=self._host.wall_time()), now)
+        return self._mark(slot, NodeStatus(RunState.RUNNING, started=self._context.wall_time()), now)
 
     def observe(self, slot: Slot, now: float, *, is_halted: bool) -> None:
         """Update a deploying target's status from its health and the elapsed time."""
@@ -102,15 +106,15 @@ class UntaggedTargets:
                 # `now` is when the mark was sent. The keeper cannot have begun to wait earlier.
                 slot.won_at = max(slot.won_at, now)
 
-        return ask(MarkRun(self._task.id, Mark(slot.position, self._host.token, status)), [self._keeper], on_reply)
+        return ask(MarkRun(self._task.id, Mark(slot.position, self._context.token, status)), [self._keeper], on_reply)
 
     def _has_won(self, reply: Reply) -> bool:
-        return any(mark.token == self._host.token and mark.status.state is RunState.RUNNING for mark in reply.marks)
+        return any(mark.token == self._context.token and mark.status.state is RunState.RUNNING for mark in reply.marks)
 
     def _send_plain(self, slot: Slot, now: float) -> RolloutQuery:
         slot.started_at = slot.since = now
         # With this status `next_query` never comes here again, also if the query is lost.
-        self._progress.targets[slot.target].observed = NodeStatus(RunState.RUNNING, started=self._host.wall_time())
+        self._progress.targets[slot.target].observed = NodeStatus(RunState.RUNNING, started=self._context.wall_time())
         on_answer = partial(self._on_plain_answer, slot)
         return RolloutQuery(self._task.name, self._task.payload, (slot.target,), self._task.timeout, on_answer)
 
@@ -128,6 +132,6 @@ class UntaggedTargets:
     def _set(self, slot: Slot, state: RunState, detail: str) -> None:
         target = self._progress.targets[slot.target]
         old = target.observed or target.stored
-        seconds = max(0.0, self._host.wall_time() - old.started)  # the wall clock may have been set back
+        seconds = max(0.0, self._context.wall_time() - old.started)  # the wall clock may have been set back
         target.observed = replace(old, state=state, seconds=seconds, detail=detail)
         slot.asked_at = DUE  # other drivers wait for this mark

@@ -39,7 +39,7 @@ from serfmp.rollout.driver.slot import (
 )
 from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.target_health import SETTLE, TargetHealth
-from serfmp.rollout.driver.tracker import DriverHost, RolloutProgress
+from serfmp.rollout.driver.tracker import DriverContext, RolloutProgress
 from serfmp.rollout.driver.untagged import UntaggedTargets
 from serfmp.rollout.messages import (
     ACTIVE,
@@ -64,10 +64,10 @@ class RolloutWindow:
     The nodes must already have the plan, and `progress` must contain their replies.
     """
 
-    def __init__(self, progress: RolloutProgress, host: DriverHost) -> None:
+    def __init__(self, progress: RolloutProgress, context: DriverContext) -> None:
         self._progress = progress
         self._targets = progress.targets
-        self._host = host
+        self._context = context
         self._plan = plan = progress.plan
         self._task = plan.task
         self._positions: dict[str, int] = {}
@@ -78,7 +78,7 @@ class RolloutWindow:
         self._polled_at = -math.inf
         self._now = -math.inf
         self._health = TargetHealth(progress)
-        self._untagged = UntaggedTargets(progress, host, self._health, self._on_reply)
+        self._untagged = UntaggedTargets(progress, context, self._health, self._on_reply)
         self._looked_at = -math.inf
         self._deferrals = Deferrals(progress, self._on_reply)
         self._blocked_at: dict[str, float] = {}
@@ -107,7 +107,7 @@ class RolloutWindow:
 
     def advance(self, now: float) -> bool:
         """Process finished targets and schedule the next ones. Return True when nothing is left to do."""
-        self._health.look(self._host.view(), now)
+        self._health.update(self._context.view(), now)
         # Targets that an earlier driver has started are still busy, and take their places in the window.
         if self._now == -math.inf:
             for target in self._progress.counted:
@@ -122,7 +122,7 @@ class RolloutWindow:
         self._judge_drains()
         if self._progress.ended:
             self._halt()
-        elif self._host.is_interrupted and not self.is_halted:
+        elif self._context.is_interrupted and not self.is_halted:
             self._progress.outcome = RolloutOutcome.INTERRUPTED
             self._halt()
         self._open_slots(now)
@@ -287,7 +287,7 @@ class RolloutWindow:
         if health.unsure:
             return False
         if not self._has_room(target, now):
-            # Without an open slot, only the `suspects` of a rollback can fill the window.
+            # Without an open slot, only a rollback's nodes in `stuck_on_payload` can fill the window.
             obstacle = "this version may be causing the handlers to hang; check it, and add -kill to try again"
             return self._wait_for("room", obstacle, self._task.timeout, now, ProblemKind.NONE)
         if self._positions[target] >= self._canaries_end:
@@ -300,7 +300,7 @@ class RolloutWindow:
         # With a stale view, the target may have the last passing instance without the driver seeing that.
         if health.view.doubt:
             obstacle = f"no nodes can start while {health.view.doubt}"
-            return self._wait_for("doubt", obstacle, DOUBT_TIME, now, self._host.doubt_kind)
+            return self._wait_for("doubt", obstacle, DOUBT_TIME, now, self._context.doubt_kind)
         self._blocked_at.pop("doubt", None)
         # The gate of such a host does not wait for its application.
         is_early = self._plan.rollback and health.find_unreported(target)
@@ -383,7 +383,7 @@ class RolloutWindow:
             return True
         # The driver itself may be the one that is partitioned. It stops, instead of blaming one target after another.
         if (doubt := self._health.view.doubt) and not task.reboot and now >= slot.responded_at + DOUBT_TIME:
-            self._halt(f"{slot.target} is not responding, and {doubt}", self._host.doubt_kind)
+            self._halt(f"{slot.target} is not responding, and {doubt}", self._context.doubt_kind)
             return True
         if now < slot.since + self._find_patience(slot):
             return False
@@ -391,7 +391,7 @@ class RolloutWindow:
         who = slot.target if recorder == slot.target else f"{recorder}, which tracks {slot.target},"
         problem = f"timed out after {task.timeout:g}s: {who} has not reported a result"
         if self._plan.rollback:
-            self._targets[slot.target].judge(RunState.UNKNOWN, problem)
+            self._targets[slot.target].mark_failed(RunState.UNKNOWN, problem)
         else:  # the target may still be busy, so no other target may take its place
             self._halt(problem)
         return True
@@ -437,13 +437,15 @@ class RolloutWindow:
             may_return = self._task.reboot or not (has_left or now >= slot.responded_at + DOUBT_TIME)
             if may_return:
                 return False
-            self._targets[slot.target].judge(RunState.UNKNOWN, f"it disappeared during its run (status: {status})")
+            self._targets[slot.target].mark_failed(
+                RunState.UNKNOWN, f"it disappeared during its run (status: {status})"
+            )
         elif self._plan.is_named(slot.target):  # skipping a host that the user asked for would be a false "ok"
-            self._targets[slot.target].judge(
+            self._targets[slot.target].mark_failed(
                 RunState.UNKNOWN, f"it was requested with -node, but its status is {status}"
             )
         else:
-            self._targets[slot.target].lose(status)
+            self._targets[slot.target].mark_absent(status)
         return True
 
     def _judge_failures(self) -> None:

@@ -52,11 +52,11 @@ from serfmp.rollout.messages import (
 from serfmp.rollout.node.requests import RolloutNode
 from serfmp.rollout.node.run_host import RunHost
 from serfmp.rollout.node.run_store import Expectation, StoredRun
-from serfmp.rollout.planning import match_members, tagged_members
+from serfmp.rollout.planning import match_members, orchestration_members
 from serfmp.rollout.steps import Gather, RolloutQuery
 from serfmp.rollout.texts import describe_conflict, names
 
-LOOK_EVERY: Final = 0.5
+RECONCILE_INTERVAL: Final = 0.5
 """Seconds between checks for a release to install, while the local node is outdated or busy."""
 
 ARRIVAL_POLL: Final = 0.1
@@ -92,10 +92,10 @@ RUN_TIMEOUT: Final = 600.0
 _UNSETTLED: Final = frozenset({HostState.WAITING, HostState.RUNNING, HostState.FAILED})
 
 
-class KeptHost(Protocol):
+class ClusterAccess(Protocol):
     """Lets `CatchUp` read cluster state and query peers.
 
-    Call `CatchUp.look` whenever the `releases` property, the handlers or the local member change.
+    Call `CatchUp.reconcile` whenever the `releases` property, the handlers or the local member change.
     """
 
     @property
@@ -119,7 +119,7 @@ class KeptHost(Protocol):
 
 
 @dataclass(slots=True)
-class _Effort:
+class _CatchUpProgress:
     """The state of a node's attempts to catch up with one release. Times are on the monotonic clock."""
 
     release: str
@@ -128,7 +128,7 @@ class _Effort:
 
     Such a host has no traffic yet, so it skips the install queue if up-to-date peers provide its services.
     """
-    obstacle: str = ""
+    blocked_reason: str = ""
     """Why the node is not installing the release yet, as a phrase such as "is waiting for web1"."""
     place: Place = Place.NONE
     round: Gather | None = None
@@ -151,13 +151,13 @@ class _Effort:
 class CatchUp:
     """Keeps one node up to date with the desired releases."""
 
-    def __init__(self, host: RunHost, cluster: KeptHost, node: RolloutNode) -> None:
+    def __init__(self, host: RunHost, cluster: ClusterAccess, node: RolloutNode) -> None:
         self._host = host
         self._cluster = cluster
         self._store = node.store
         self._runs = node.runs
         self._is_driven = node.is_name_driven
-        self._efforts: dict[str, _Effort] = {}
+        self._progress: dict[str, _CatchUpProgress] = {}
         self._is_planned = False
 
     def known_serial(self, name: str) -> int:
@@ -171,11 +171,11 @@ class CatchUp:
 
     def retry_now(self) -> None:
         """Skip the retry delay after failures, because an operator may have fixed the handler."""
-        for effort in self._efforts.values():
-            effort.retry_at = -math.inf
-        self.look()
+        for progress in self._progress.values():
+            progress.retry_at = -math.inf
+        self.reconcile()
 
-    def look(self) -> None:
+    def reconcile(self) -> None:
         """Take the next step toward installing any releases that the node missed.
 
         The call repeats on a timer until the node is up to date.
@@ -185,23 +185,25 @@ class CatchUp:
             self._end_superseded(release)
             self._notice_exclusion(release)
         standings = {one.name: one for one in self.standings() if one.state in _UNSETTLED}
-        self._efforts = {
-            name: self._efforts[name] if self._is_for(name, one.release) else _Effort(one.release, self._arrives(name))
+        self._progress = {
+            name: self._progress[name]
+            if self._is_for(name, one.release)
+            else _CatchUpProgress(one.release, self._arrives(name))
             for name, one in standings.items()
         }
         for run in list(self._store.stored.values()):
-            if run.task and run.task.catches_up and run.state is RunState.DRAINING and self._does_harm(run.task):
+            if run.task and run.task.catches_up and run.state is RunState.DRAINING and self._should_cancel(run.task):
                 self._runs.withdraw(run.id)
         for name, standing in standings.items():
-            self._pursue(releases[name], standing, self._efforts[name])
+            self._advance(releases[name], standing, self._progress[name])
         if standings and not self._is_planned:
             self._is_planned = True
-            is_urgent = any(effort.is_arriving for effort in self._efforts.values())
-            self._host.call_later(ARRIVAL_POLL if is_urgent else LOOK_EVERY, self._look_again)
+            is_urgent = any(progress.is_arriving for progress in self._progress.values())
+            self._host.call_later(ARRIVAL_POLL if is_urgent else RECONCILE_INTERVAL, self._reconcile_again)
 
-    def _look_again(self) -> None:
+    def _reconcile_again(self) -> None:
         self._is_planned = False
-        self.look()
+        self.reconcile()
 
     def _arrives(self, name: str) -> bool:
         """Return whether the host is new or has just booted, and so has no traffic yet.
@@ -213,7 +215,7 @@ class CatchUp:
         return not has_stayed_up and self._cluster.seconds_in_cluster() < ARRIVAL_TIME
 
     def _is_for(self, name: str, release: str) -> bool:
-        return name in self._efforts and self._efforts[name].release == release
+        return name in self._progress and self._progress[name].release == release
 
     # --- what a release says about the time before it -----------------------------------------------------------------
 
@@ -256,13 +258,15 @@ class CatchUp:
         own = self._cluster.own()
         if own is None or not release.select([own]):
             return None
-        effort = self._efforts[release.name] if self._is_for(release.name, release.id) else _Effort(release.id)
+        progress = (
+            self._progress[release.name] if self._is_for(release.name, release.id) else _CatchUpProgress(release.id)
+        )
         last = self._store.find_last(release.name)
-        state, detail = self._judge(release, last, effort)
+        state, detail = self._judge(release, last, progress)
         run = last.id if last and state in {HostState.RUNNING, HostState.FAILED, HostState.LATER} else ""
-        return Standing(release.name, release.id, state, describe_end(detail), run, effort.place)
+        return Standing(release.name, release.id, state, describe_end(detail), run, progress.place)
 
-    def _judge(self, release: KeptRelease, last: StoredRun | None, effort: _Effort) -> tuple[HostState, str]:
+    def _judge(self, release: KeptRelease, last: StoredRun | None, progress: _CatchUpProgress) -> tuple[HostState, str]:
         if last and last.task and (verdict := self._judge_run(release, last, last.task)):
             return verdict
         if self._host.name in release.skipped and not self._is_rebuilt(release):
@@ -273,8 +277,8 @@ class CatchUp:
             return HostState.UNABLE, str(refusal)
         if last and last.task and last.status and last.task.catches_up == release.id:
             cause = last.status.detail or last.state
-            return HostState.FAILED, f"failed to catch up and {effort.obstacle or 'will retry'}: {cause}"
-        return HostState.WAITING, effort.obstacle or "is about to catch up"
+            return HostState.FAILED, f"failed to catch up and {progress.blocked_reason or 'will retry'}: {cause}"
+        return HostState.WAITING, progress.blocked_reason or "is about to catch up"
 
     def _is_rebuilt(self, release: KeptRelease) -> bool:
         """Return whether the operator skipped this host mid-rollout, and its disk was apparently wiped afterward."""
@@ -305,40 +309,40 @@ class CatchUp:
 
     # --- the turn -----------------------------------------------------------------------------------------------------
 
-    def _pursue(self, release: KeptRelease, standing: Standing, effort: _Effort) -> None:
+    def _advance(self, release: KeptRelease, standing: Standing, progress: _CatchUpProgress) -> None:
         """Start installing `release`, unless the node must still wait."""
         now, has_failed = self._host.now(), standing.state is HostState.FAILED
-        if effort.is_starting:  # the run is not on the disk yet, so a second one would begin
+        if progress.is_starting:  # the run is not on the disk yet, so a second one would begin
             return
         # Back off once for each failed run. Otherwise a broken handler would run in a tight loop.
-        is_new_failure = has_failed and effort.failed_run != standing.run
+        is_new_failure = has_failed and progress.failed_run != standing.run
         if is_new_failure:
-            effort.failed_run, effort.retry_at = standing.run, now + effort.pause
-            effort.pause = doubled(effort.pause, RETRY_LIMIT)
-        self._restore_last_instance(release, effort, now)
+            progress.failed_run, progress.retry_at = standing.run, now + progress.pause
+            progress.pause = doubled(progress.pause, RETRY_LIMIT)
+        self._restore_last_instance(release, progress, now)
         served = self._find_own(release, ServiceState.PASSING)
 
         # A node that cannot begin gives up its place in line. Otherwise failed nodes would block each other.
-        if self._store.find_active(release.name) or now < effort.retry_at:
-            effort.place, effort.round, effort.is_arriving = Place.NONE, None, False
+        if self._store.find_active(release.name) or now < progress.retry_at:
+            progress.place, progress.round, progress.is_arriving = Place.NONE, None, False
             return
-        if obstacle := self._find_obstacle(release, () if effort.is_arriving else served):
-            effort.obstacle, effort.place, effort.round = obstacle, Place.NONE, None
+        if blocked_reason := self._find_blocked_reason(release, () if progress.is_arriving else served):
+            progress.blocked_reason, progress.place, progress.round = blocked_reason, Place.NONE, None
             # Once load balancers have had time to find a new host, it carries traffic like any other.
-            effort.is_arriving &= self._cluster.seconds_in_cluster() < ARRIVAL_TIME
+            progress.is_arriving &= self._cluster.seconds_in_cluster() < ARRIVAL_TIME
             return
 
         if not served:
             may_begin = True  # no request can fail
-        elif effort.is_arriving:
+        elif progress.is_arriving:
             # A new host serves its image's release. If it queued, it would serve that release until its turn.
-            may_begin = self._is_spare(release, effort, served, now)
+            may_begin = self._is_spare(release, progress, served, now)
         else:
             # Hosts that return from a partition are behind together. All at once, they would take the service down.
-            may_begin = self._has_turn(release, effort, now, has_failed=has_failed)
+            may_begin = self._has_turn(release, progress, now, has_failed=has_failed)
         if may_begin:
-            effort.served = served
-            self._begin(release, effort, has_failed=has_failed)
+            progress.served = served
+            self._begin(release, progress, has_failed=has_failed)
 
     def _find_own(self, release: KeptRelease, state: ServiceState) -> list[str]:
         """Return the local services in the given `state` that installing `release` may interrupt."""
@@ -346,22 +350,22 @@ class CatchUp:
         states = services_of(own) if own else {}
         return [name for name in states if states[name] is state and release.service in {"", name}]
 
-    def _restore_last_instance(self, release: KeptRelease, effort: _Effort, now: float) -> None:
+    def _restore_last_instance(self, release: KeptRelease, progress: _CatchUpProgress, now: float) -> None:
         """Put this node back into service after a failed install, if the alternative is an outage.
 
         That is the case when a service still works here, and on no other host.
         """
         last, drained = self._store.find_last(release.name), self._find_own(release, ServiceState.DRAINING)
         if not (drained and last and last.task and last.task.catches_up and last.state in FAILURES):
-            effort.has_undrained = False
-        elif not effort.has_undrained and self._cluster.seconds_in_cluster():  # until then, it knows no other node
+            progress.has_undrained = False
+        elif not progress.has_undrained and self._cluster.seconds_in_cluster():  # until then, it knows no other node
             healthy = self._runs.find_healthy().intersection(drained)
             if any(find_serving(self._cluster.view(), service) <= {self._host.name} for service in healthy):
                 # The next attempt must see that the node serves again.
-                effort.has_undrained, effort.retry_at = True, max(effort.retry_at, now + RETRY)
+                progress.has_undrained, progress.retry_at = True, max(progress.retry_at, now + RETRY)
                 self._host.drain(last.task, False, lambda _error: None)  # it takes effect even if the disk fails
 
-    def _find_obstacle(self, release: KeptRelease, served: Collection[str]) -> str:
+    def _find_blocked_reason(self, release: KeptRelease, served: Collection[str]) -> str:
         """Return what blocks installing `release`: another rollout, a stale view, or the risk of an outage.
 
         Return "" if none does. The node may then still have to wait for its turn.
@@ -380,32 +384,32 @@ class CatchUp:
         spares_last_instance = served and (release.drain or release.service)
         return find_last_instance(self._cluster.view(), self._host.name, served) if spares_last_instance else ""
 
-    def _does_harm(self, task: RolloutTask) -> bool:
+    def _should_cancel(self, task: RolloutTask) -> bool:
         """Return whether to cancel an automatic install because its release is outdated or it would cause an outage."""
         if not self._is_for(task.name, task.catches_up):
             return True
-        return bool(self._find_last_instance(self._cluster.releases[task.name], self._efforts[task.name].served))
+        return bool(self._find_last_instance(self._cluster.releases[task.name], self._progress[task.name].served))
 
-    def _ask_peers(self, release: KeptRelease, effort: _Effort, now: float) -> Gather:
+    def _ask_peers(self, release: KeptRelease, progress: _CatchUpProgress, now: float) -> Gather:
         """Ask the peers whether they have installed `release`. Return the `Gather` that collects their replies.
 
-        Call repeatedly until `effort.round` is None.
+        Call repeatedly until `progress.round` is None.
         """
-        if effort.round is None:
-            peers = set(tagged_members(release.select(self._cluster.view().members))) - {self._host.name}
-            effort.round = Gather([ListRuns(release.name)], sorted(peers.intersection(effort.ahead) or peers))
-        gather = effort.round
+        if progress.round is None:
+            peers = set(orchestration_members(release.select(self._cluster.view().members))) - {self._host.name}
+            progress.round = Gather([ListRuns(release.name)], sorted(peers.intersection(progress.ahead) or peers))
+        gather = progress.round
         if gather.advance(now):
-            effort.round = None
+            progress.round = None
         else:
             while query := gather.next_query(now):
                 self._cluster.send(query)
         return gather
 
-    def _is_spare(self, release: KeptRelease, effort: _Effort, served: Collection[str], now: float) -> bool:
+    def _is_spare(self, release: KeptRelease, progress: _CatchUpProgress, served: Collection[str], now: float) -> bool:
         """Poll the peers, and return whether healthy, up-to-date peers already provide every service in `served`."""
-        replies = self._ask_peers(release, effort, now).replies
-        effort.is_arriving = effort.round is not None
+        replies = self._ask_peers(release, progress, now).replies
+        progress.is_arriving = progress.round is not None
         up_to_date = [
             node
             for node, reply in replies.items()
@@ -414,24 +418,26 @@ class CatchUp:
         ]
         return all(find_serving(self._cluster.view(), service).intersection(up_to_date) for service in served)
 
-    def _has_turn(self, release: KeptRelease, effort: _Effort, now: float, *, has_failed: bool) -> bool:
+    def _has_turn(self, release: KeptRelease, progress: _CatchUpProgress, now: float, *, has_failed: bool) -> bool:
         """Ask the peers for their progress, and return whether it is this node's turn to install `release`."""
-        if now < effort.ask_at:
+        if now < progress.ask_at:
             return False
-        effort.place = max(effort.place, Place.QUEUED)
-        gather = self._ask_peers(release, effort, now)
-        if effort.round is not None:
+        progress.place = max(progress.place, Place.QUEUED)
+        gather = self._ask_peers(release, progress, now)
+        if progress.round is not None:
             return False
-        effort.ahead = blockers = dict(self._find_blockers(release, gather, has_failed=has_failed))
+        progress.ahead = blockers = dict(self._find_blockers(release, gather, has_failed=has_failed))
         if blockers:
             cause = blockers[min(blockers)]
-            effort.obstacle = f"is waiting for {names(node for node in blockers if blockers[node] == cause)} ({cause})"
+            progress.blocked_reason = (
+                f"is waiting for {names(node for node in blockers if blockers[node] == cause)} ({cause})"
+            )
             # Only the head of the queue must look often. Blockers may all go at once, as when a rollout stops.
             longest = len(self._cluster.view().members) / RESPONSE_RATE
             pause = min(TURN_PAUSE * (len(blockers) - len(gather.silent)), longest)
-            effort.place, effort.ask_at = Place.QUEUED, now + max(TURN_PAUSE, pause)
+            progress.place, progress.ask_at = Place.QUEUED, now + max(TURN_PAUSE, pause)
             return False
-        has_claimed, effort.place = effort.place is Place.CLAIMED, Place.CLAIMED
+        has_claimed, progress.place = progress.place is Place.CLAIMED, Place.CLAIMED
         return has_claimed
 
     def _find_blockers(self, release: KeptRelease, gather: Gather, *, has_failed: bool) -> Iterator[tuple[str, str]]:
@@ -470,22 +476,22 @@ class CatchUp:
             catches_up=release.id,
         )
 
-    def _begin(self, release: KeptRelease, effort: _Effort, *, has_failed: bool) -> None:
+    def _begin(self, release: KeptRelease, progress: _CatchUpProgress, *, has_failed: bool) -> None:
         name, task = self._host.name, self._make_task(release)
         if (
             has_failed
-            and effort.served
-            and all(self._cluster.view().instances[one].keys() <= {name} for one in effort.served)
+            and progress.served
+            and all(self._cluster.view().instances[one].keys() <= {name} for one in progress.served)
         ):
             task = replace(task, drain=0.0)  # otherwise each retry of the only instance would be an outage
-        effort.obstacle, effort.is_arriving, effort.has_undrained = "", False, False
+        progress.blocked_reason, progress.is_arriving, progress.has_undrained = "", False, False
         # With a plan, commands can show and abort the attempt by its ID.
         plan = pack_plan(RolloutPlan(task, (name,), untagged=(), keeper="", parallel=1, canary=0, max_failures=0))
 
         def on_started(error: str) -> None:
-            effort.is_starting, effort.place, effort.round = False, Place.NONE, None
+            progress.is_starting, progress.place, progress.round = False, Place.NONE, None
             if error:
-                effort.obstacle, effort.retry_at = error, self._host.now() + RETRY
+                progress.blocked_reason, progress.retry_at = error, self._host.now() + RETRY
 
         def on_stored(error: str) -> None:
             if error or self._cluster.releases.get(release.name) != release or self._is_overtaken(release, last):
@@ -493,7 +499,7 @@ class CatchUp:
             else:
                 self._runs.start(task, on_started, release.serial)
 
-        effort.is_starting, last = True, self._store.find_last(release.name)
+        progress.is_starting, last = True, self._store.find_last(release.name)
         self._forget_attempts(release)
         self._store.change(
             task.id, lambda run: replace(run, task=task, plan=plan, status=NodeStatus(), node=name), on_stored

@@ -99,7 +99,7 @@ class RunHost(Protocol):
     def begin_gate(self, services: Collection[str]) -> None:
         """Run these services' health checks immediately, because a health gate is starting."""
 
-    def hurry(self, services: Collection[str], every: float) -> None:
+    def run_extra_checks(self, services: Collection[str], every: float) -> None:
         """Start extra runs of these services' health checks, except checks started in the last `every` seconds.
 
         An extra run never marks a service as down.

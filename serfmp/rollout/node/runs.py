@@ -348,7 +348,7 @@ class OwnRuns:
             self._host.begin_gate(self._gated(task))
             is_late = self._store.get(task.id).is_ended
             kept_until = since + LAST_GATE if is_late else since
-            self._enter(task, RunState.CHECKING, lambda: self._judge(task, since, kept_until, since), end=end)
+            self._enter(task, RunState.CHECKING, lambda: self._poll_gate(task, since, kept_until, since), end=end)
         else:
             self._pass(task, end)
 
@@ -368,7 +368,7 @@ class OwnRuns:
         reasons |= self.declared.find_missing()
         return "; ".join(f"{name}: {reasons[name]}" for name in services if name in reasons)
 
-    def _judge(self, task: RolloutTask, since: float, kept_until: float, obstructed_at: float) -> None:
+    def _poll_gate(self, task: RolloutTask, since: float, kept_until: float, obstructed_at: float) -> None:
         """Poll the health checks after a deploy until they pass or time out.
 
         If the rollout has ended, give up at the time `kept_until`.
@@ -385,9 +385,9 @@ class OwnRuns:
                 task, RunState.INTERRUPTED, f"aborted at the health gate: {obstacle or 'the soak had not finished'}"
             )
         else:
-            self._host.hurry(self._gated(task), GATE_EVERY)
+            self._host.run_extra_checks(self._gated(task), GATE_EVERY)
             last = now if obstacle else obstructed_at
-            self._host.call_later(GATE_POLL, lambda: self._judge(task, since, kept_until, last))
+            self._host.call_later(GATE_POLL, lambda: self._poll_gate(task, since, kept_until, last))
 
     def _pass(self, task: RolloutTask, end: RunEnd | None) -> None:
         ignored = [name for name in self._store.get(task.id).excused if name not in self.find_healthy()]
@@ -438,7 +438,7 @@ class OwnRuns:
         """Keep checking that the node stays healthy after a successful deploy. `seconds` is the time watched so far."""
         run = self._store.get(rollout)
         if run.task and _watched(run) and seconds < run.task.soak + WATCH_TIME and not self.review(rollout):
-            self._host.hurry(_watched(run), WATCH_EVERY)
+            self._host.run_extra_checks(_watched(run), WATCH_EVERY)
             self._host.call_later(WATCH_EVERY / 2, lambda: self._watch(rollout, seconds + WATCH_EVERY / 2))
 
     # --- states -------------------------------------------------------------------------------------------------------

@@ -33,8 +33,8 @@ VIEW_AGE: Final = 0.4
 class KeptReleases:
     """Lets `CatchUp` read the stored releases and member list, and send queries.
 
-    Implements `KeptHost`. The caller must subscribe to the `completeness` table, and pass membership updates and query
-    responses to `on_frame`.
+    Implements `ClusterAccess`. The caller must subscribe to the `completeness` table, and pass membership updates and
+    query responses to `on_frame`.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class KeptReleases:
             if problem not in self._problems:
                 self._child.log("WARN", "agent", f"Rollouts: {problem}")
         self._problems = problems
-        self.catch_up.look()
+        self.catch_up.reconcile()
 
     def on_frame(self, frame: frames.Frame) -> None:
         """Apply a membership update, or deliver a query response to its callback."""
@@ -73,7 +73,7 @@ class KeptReleases:
             case frames.MemberRow(member):
                 self._set(member)
                 if member.name == self._child.config.node:
-                    self.catch_up.look()
+                    self.catch_up.reconcile()
             case frames.MemberRemoved(name):
                 for members in (self._members, self._incoming or {}, self._absent_since):
                     members.pop(name, None)
@@ -85,7 +85,7 @@ class KeptReleases:
                 if is_last and self._incoming is not None:
                     self._members, self._incoming = self._incoming, None
                     self._absent_since = {name: at for name, at in self._absent_since.items() if name in self._members}
-                    self.catch_up.look()
+                    self.catch_up.reconcile()
 
     def _set(self, member: Member) -> None:
         members = self._members if self._incoming is None else self._incoming

@@ -157,9 +157,9 @@ class Checks:
         for check in self._checks():
             if check.status.service in services:
                 check.service.forget_falls()
-        self.hurry(services, 0.0)
+        self.run_extra_checks(services, 0.0)
 
-    def hurry(self, services: Collection[str], every: float) -> None:
+    def run_extra_checks(self, services: Collection[str], every: float) -> None:
         """Run each check of these services, unless it is running or last started within `every` seconds."""
         before = self._loop.clock() - every
         for check in self._checks():

@@ -125,7 +125,7 @@ class AppHost(SimulatedTagged):
         self.is_running = is_running
         self.is_stopped &= not is_running
         if self.is_up:
-            self.catch_up.look()
+            self.catch_up.reconcile()
             self._node.runs.expected.review()
 
     def start_application(self) -> None:

@@ -12,14 +12,14 @@ from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.driver.trouble import list_troubles
 from serfmp.rollout.kept import KeptRelease, report_on
 from serfmp.rollout.messages import History, ListRuns, unpack_plan
-from serfmp.rollout.planning import tagged_members
+from serfmp.rollout.planning import orchestration_members
 from serfmp.rollout.progress import RolloutStatus
 from serfmp.rollout.steps import Procedure, Survey
 
 
 def read_show(name: str, members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
     """Return the recovery advice that `serfmp rollout -show NAME` would print."""
-    summaries, _ = yield from status_queries.list_all(tagged_members(members))
+    summaries, _ = yield from status_queries.list_all(orchestration_members(members))
     named = [one for one in summaries if one.task.name == name]
     chosen = [one for one in named if one.status not in {RolloutStatus.OK, RolloutStatus.ENDED}] or named
     return (yield from _advise(chosen[-1].task.id, members, releases)) if chosen else Advice()
@@ -27,20 +27,20 @@ def read_show(name: str, members: Sequence[KnownMember], releases: Mapping[str, 
 
 def read_doctor(members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
     """Return the first recovery suggestion that `serfmp doctor` would print."""
-    survey = Survey(ListRuns(wants_last_runs=True, history=History.OPEN), tagged_members(members))
+    survey = Survey(ListRuns(wants_last_runs=True, history=History.OPEN), orchestration_members(members))
     summaries = yield from status_queries.summarize_all(survey, History.OPEN)
     rejected = {node: reply.last_runs for node, reply in survey.replies.items()}
     for trouble in list_troubles(summaries, rejected, ClusterView(members), releases):
         if advice := (yield from _advise(trouble.rollout, members, releases)):
             return advice
-    survey = Survey(ListRuns(wants_last_runs=True, history=History.NONE), tagged_members(members))
+    survey = Survey(ListRuns(wants_last_runs=True, history=History.NONE), orchestration_members(members))
     yield survey
     found = (advise_catching_up(report_on(release, members, survey.replies)) for release in releases.values())
     return next(filter(None, found), Advice())
 
 
 def _advise(rollout: str, members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
-    progress = RolloutProgress(unpack_plan((yield from status_queries.find(rollout, tagged_members(members)))))
+    progress = RolloutProgress(unpack_plan((yield from status_queries.find(rollout, orchestration_members(members)))))
     if progress.plan.task.keep:
         yield from keep.find_admitted(progress, members)
     absent = ClusterView(members).find_absent(progress.plan.participants)

@@ -34,10 +34,10 @@ def test_a_dry_run_has_problems_if_the_real_run_is_refused(obstacle, replace):
         if obstacle == "ended elsewhere":
             send(operator.world, EndRun(polled.plan.task.id))
     plan = plan_for(operator.world, 9, nodes=["b"], drain=1)
-    rehearsed = operator.finish(operator.launch(plan, procedures.rehearse, replace=replace))
+    dry = operator.finish(operator.launch(plan, procedures.dry_run, replace=replace))
     real = operator.finish(operator.launch(plan, procedures.begin, replace=replace))
     is_refused = obstacle == "last instance" or (obstacle == "held" and not replace)
-    assert (bool(rehearsed.problems), real.outcome == "refused") == (is_refused, is_refused)
+    assert (bool(dry.problems), real.outcome == "refused") == (is_refused, is_refused)
 
 
 def test_a_finished_node_that_dies_before_the_end_is_no_success_in_any_command():
@@ -92,9 +92,9 @@ def test_a_host_that_has_just_died_is_left_out_unless_it_is_named(nodes, outcome
     operator = Operator("abc")
     operator.nodes["b"].crash()
     plan = plan_for(operator.world, 1, nodes=nodes)
-    rehearsed = operator.finish(operator.launch(plan, procedures.rehearse))
+    dry = operator.finish(operator.launch(plan, procedures.dry_run))
     report = operator.finish(operator.launch(plan, procedures.begin))
-    assert (report.outcome, rehearsed.problems) == (outcome, report.problems[:2])
+    assert (report.outcome, dry.problems) == (outcome, report.problems[:2])
     assert report.absent == ({"b": "failed"} if outcome == "ok" else {})
 
 
@@ -169,7 +169,7 @@ def test_an_outage_of_all_hosts_drains_only_a_canary_in_its_soak(options, after,
 
 
 @pytest.mark.parametrize(("is_other_down", "warnings"), [(True, 1), (False, 0)])
-@pytest.mark.parametrize("procedure", [procedures.begin, procedures.rehearse])
+@pytest.mark.parametrize("procedure", [procedures.begin, procedures.dry_run])
 def test_force_says_when_it_gives_up_the_last_instance(procedure, is_other_down, warnings):
     operator = Operator("ab")
     if is_other_down:

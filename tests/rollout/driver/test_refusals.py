@@ -94,5 +94,5 @@ def test_a_dry_run_does_not_pass_if_all_targets_turn_out_to_be_down():
     operator = Operator("a")
     add_firewalled(operator)
     plan = plan_for(operator.world, 1, nodes=["[xy]"])
-    report = operator.finish(operator.launch(plan, procedures.rehearse))
+    report = operator.finish(operator.launch(plan, procedures.dry_run))
     assert report.problems == ("all targets are down: x, y; try again when one is back",)

@@ -59,14 +59,14 @@ def view(**nodes):
 @pytest.mark.parametrize(("other", "is_last"), [("x-", True), ("x- y-", True), ("x+ y-", False), ("x- y!", False)])
 def test_all_instances_of_a_node_are_the_last_unless_another_node_has_a_usable_one(other, is_last):
     _, health, _ = look_at({}, drain=1)
-    health.look(view(a=other, b="x+ y+ z-"), 0.0)
+    health.update(view(a=other, b="x+ y+ z-"), 0.0)
     assert ("b has the last passing instance" in health.find_outage("b", busy=[])) == is_last
 
 
 @pytest.mark.parametrize(("after", "trouble"), [("x- y- v+ w+", ""), ("x+ y-", "web has 1 of 2 instances")])
 def test_the_driver_counts_the_instances_of_a_finished_target(after, trouble):
     _, health, _ = look_at({})
-    health.look(view(a="x+ y+"), 0.0)
+    health.update(view(a="x+ y+"), 0.0)
     health.on_start("a")
-    health.look(view(a=after), 1.0)
+    health.update(view(a=after), 1.0)
     assert health.find_trouble("a") == trouble
