@@ -324,10 +324,10 @@ class Facts(msgspec.Struct, frozen=True):
     """Whether the agent knows the tags of all lost members. A snapshot has only their names."""
 
 
-def judge(now: float, facts: Facts, peak: LossTracker) -> Completeness:
+def judge(now: float, facts: Facts, losses: LossTracker) -> Completeness:
     """Decide whether the agent's view of its cluster may be stale, and why."""
-    is_minority = now < peak.doubted_until
-    is_outnumbered = is_minority and peak.is_outnumbered
+    is_minority = now < losses.doubted_until
+    is_outnumbered = is_minority and losses.is_outnumbered
     if not facts.has_exchanged:
         is_waiting = facts.uptime < NEW_TIME
         # A first host has no seeds. After its restart, only its stored state shows that it has a cluster.
@@ -339,7 +339,7 @@ def judge(now: float, facts: Facts, peak: LossTracker) -> Completeness:
         if is_waiting and not (facts.lacking_records or is_minority):
             return Completeness(Doubt.NEW)
     # After a restart of all hosts, the first two that meet have joined, but the others are still booting.
-    if facts.uptime < GRACE and (missing := [name for name, row in peak.lost.items() if row.is_fresh]):
+    if facts.uptime < GRACE and (missing := [name for name, row in losses.lost.items() if row.is_fresh]):
         names = f"{counted(len(missing), 'member')} since it started ({first_few(missing, _NAMES_SHOWN)})"
         reason = f"the agent has not been able to reach {names}"
         return Completeness(Doubt.MISSING, reason, facts.has_last_known, is_outnumbered)
@@ -348,7 +348,7 @@ def judge(now: float, facts: Facts, peak: LossTracker) -> Completeness:
         reason = f"the agent has not fetched the services of {counted(facts.lacking_records, 'member')} yet"
         return Completeness(Doubt.FETCHING, reason, facts.has_last_known, is_outnumbered)
     if is_minority:
-        names = f"{counted(len(peak.lost), 'member')} ({first_few(list(peak.lost), _NAMES_SHOWN)})"
+        names = f"{counted(len(losses.lost), 'member')} ({first_few(list(losses.lost), _NAMES_SHOWN)})"
         reason = f"the agent has lost contact with {names}, and may be partitioned"
         return Completeness(Doubt.CUT_OFF, reason, facts.knows_lost, is_outnumbered)
     return Completeness()

@@ -33,21 +33,21 @@ def lost(name, at=0.0, is_fresh=False):
 
 
 def peak_without(*names, alive):
-    peak = LossTracker(TIMEOUT, lambda _name: None)
+    losses = LossTracker(TIMEOUT, lambda _name: None)
     for name in names:
-        peak.note_loss(lost(name))
-    follow(peak, 0.0, alive)
-    return peak
+        losses.note_loss(lost(name))
+    follow(losses, 0.0, alive)
+    return losses
 
 
-def follow(peak, now, alive, is_answered=True):
-    peak.follow_minority(now, alive, is_answered=is_answered, is_joining=False)
-    return doubt(peak, now)
+def follow(losses, now, alive, is_answered=True):
+    losses.follow_minority(now, alive, is_answered=is_answered, is_joining=False)
+    return doubt(losses, now)
 
 
-def doubt(peak, now, **changes):
+def doubt(losses, now, **changes):
     facts = {"uptime": 1e6, "has_exchanged": True, "awaits_seeds": False, "had_cluster": False, "has_last_known": False}
-    return judge(now, Facts(**facts | changes), peak).doubt
+    return judge(now, Facts(**facts | changes), losses).doubt
 
 
 @pytest.mark.parametrize(
@@ -76,10 +76,10 @@ def test_an_agent_that_no_member_answers_is_a_minority_from_its_first_loss():
 
 
 def test_a_minority_ends_after_a_grace_if_members_return():
-    peak = peak_without("a", "b", alive=1)
-    peak.fill_place("a")
-    assert (follow(peak, 10.0, 2), follow(peak, 9.9 + GRACE, 2)) == (Doubt.CUT_OFF, Doubt.CUT_OFF)
-    assert follow(peak, 10.0 + GRACE, 2) is Doubt.NONE
+    losses = peak_without("a", "b", alive=1)
+    losses.fill_place("a")
+    assert (follow(losses, 10.0, 2), follow(losses, 9.9 + GRACE, 2)) == (Doubt.CUT_OFF, Doubt.CUT_OFF)
+    assert follow(losses, 10.0 + GRACE, 2) is Doubt.NONE
 
 
 def test_a_minority_ends_at_once_if_members_are_removed_or_too_old():
@@ -93,16 +93,16 @@ def test_a_minority_ends_at_once_if_members_are_removed_or_too_old():
 
 @pytest.mark.parametrize("seed", range(2))
 def test_the_peak_is_the_highest_number_of_members_that_were_alive_together(seed):
-    rng, peak, alive, highest = random.Random(seed), peak_without(alive=1), ["own"], 1
+    rng, losses, alive, highest = random.Random(seed), peak_without(alive=1), ["own"], 1
     for number in range(500):
         step = rng.choice(["join", "fail", "fail", "return"])
         if step == "fail" and len(alive) > 1:
-            peak.note_loss(lost(alive.pop(rng.randrange(1, len(alive)))))
+            losses.note_loss(lost(alive.pop(rng.randrange(1, len(alive)))))
         else:
-            alive.append(rng.choice(list(peak.lost)) if step == "return" and peak.lost else f"n{number}")
-            peak.fill_place(alive[-1])
+            alive.append(rng.choice(list(losses.lost)) if step == "return" and losses.lost else f"n{number}")
+            losses.fill_place(alive[-1])
         highest = max(highest, len(alive))
-        assert len(alive) + peak.shortfall == highest
+        assert len(alive) + losses.shortfall == highest
 
 
 @pytest.mark.parametrize(
@@ -124,11 +124,11 @@ def test_values_need_a_comparison_unless_no_member_can_have_others(completeness,
 
 @pytest.mark.parametrize(("lost", "alive", "is_outnumbered"), [("a", 1, False), ("ab", 2, False), ("ab", 1, True)])
 def test_only_less_than_half_is_outnumbered_and_stays_so_during_the_grace(lost, alive, is_outnumbered):
-    peak = peak_without(*lost, alive=alive)
-    assert (follow(peak, 0.0, alive), peak.is_outnumbered) == (Doubt.CUT_OFF, is_outnumbered)
+    losses = peak_without(*lost, alive=alive)
+    assert (follow(losses, 0.0, alive), losses.is_outnumbered) == (Doubt.CUT_OFF, is_outnumbered)
     if lost[1:]:
-        peak.fill_place("a")
-        assert (follow(peak, 1.0, alive + 1), peak.is_outnumbered) == (Doubt.CUT_OFF, is_outnumbered)
+        losses.fill_place("a")
+        assert (follow(losses, 1.0, alive + 1), losses.is_outnumbered) == (Doubt.CUT_OFF, is_outnumbered)
 
 
 @pytest.mark.parametrize(

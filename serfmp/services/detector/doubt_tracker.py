@@ -66,7 +66,7 @@ class DoubtTracker:
         context, config, known = core.context, core.context.config, core.known
         self._context = context
         self._members = core.members
-        self._standing = core.local_status
+        self._local_status = core.local_status
         self._isolation = core.isolation
         self._created_at, self._unanswered_at = context.now, -math.inf
         self._living = {row.name for row in self._members if row.status is not MemberStatus.FAILED} | {config.node}
@@ -87,7 +87,7 @@ class DoubtTracker:
         is_stored = config.has_state_dir and config.last_list_timeout
         self.file = StoredState(context, LISTS_FILE, self._encode) if is_stored else None
         core.hooks.on_verdict(self._note_verdict)
-        self.peak = LossTracker(config.last_list_timeout, self._changed.add)
+        self.losses = LossTracker(config.last_list_timeout, self._changed.add)
         self.completeness = Completeness(Doubt.JOINING)
         self._state = saved.doubts
         if saved.doubts is None:
@@ -97,10 +97,10 @@ class DoubtTracker:
                 self._restore(file)
             else:
                 for name in others:
-                    self.peak.note_loss(LostMember(_known_by_name(name), context.now, is_fresh=True))
+                    self.losses.note_loss(LostMember(_known_by_name(name), context.now, is_fresh=True))
         else:
-            self._started, self._had_cluster, self.peak.shortfall, self.peak.doubted_until = saved.doubts
-            self.peak.lost.update(saved.lost)
+            self._started, self._had_cluster, self.losses.shortfall, self.losses.doubted_until = saved.doubts
+            self.losses.lost.update(saved.lost)
             self._changed.update(saved.lost)
         if context.now < self._started + NEW_TIME:
             context.timers.at(self._started + NEW_TIME, self._judge)
@@ -130,24 +130,24 @@ class DoubtTracker:
         if changed:
             self._plan_store(0.0)
         # A new agent that has met no one learns nothing without a changed member. A timer ends its wait.
-        is_waiting = self.completeness.doubt is Doubt.NEW and not self._standing.has_met_peer
-        may_be_cut_off = bool(self.peak.lost) and self._isolation.reaches_few
+        is_waiting = self.completeness.doubt is Doubt.NEW and not self._local_status.has_met_peer
+        may_be_cut_off = bool(self.losses.lost) and self._isolation.reaches_few
         if changed or may_be_cut_off or not (is_waiting or self.completeness.doubt is Doubt.NONE):
             self._judge()
 
     def _follow(self, name: str) -> None:
-        members, peak = self._members, self.peak
-        row, lost = members.get(name), peak.lost.get(name)
+        members, losses = self._members, self.losses
+        row, lost = members.get(name), losses.lost.get(name)
         if row is not None and row.status is MemberStatus.FAILED:
-            if name in self._living and peak.timeout:
+            if name in self._living and losses.timeout:
                 member = structs.replace(members.view(row), status=MemberStatus.ALIVE)
-                peak.note_loss(LostMember(member, self._context.now))
+                losses.note_loss(LostMember(member, self._context.now))
             elif lost is not None and lost.is_fresh and members.others_alive():  # a peer has reported it
-                peak.note_loss(LostMember(lost.member, lost.at))
+                losses.note_loss(LostMember(lost.member, lost.at))
             self._living.discard(name)
             return
         if lost is not None or (row is not None and row.is_there and name not in self._living):
-            peak.fill_place(name)
+            losses.fill_place(name)
         if row is None:
             self._living.discard(name)
         else:
@@ -159,7 +159,7 @@ class DoubtTracker:
         This applies only while the agent is joining or its view is already stale. In normal operation, a briefly
         missing record is expected.
         """
-        if self.completeness.doubt is not Doubt.NONE or not self._standing.has_joined:
+        if self.completeness.doubt is not Doubt.NONE or not self._local_status.has_joined:
             self._awaited_records.setdefault(name, self._context.now + seconds)
 
     def end_awaiting(self, name: str) -> None:
@@ -172,30 +172,30 @@ class DoubtTracker:
 
     def find_unlisted(self) -> list[str]:
         """Return the members known before the agent restarted that are still missing from the member table."""
-        return [name for name in self.peak.lost if self._members.get(name) is None]
+        return [name for name in self.losses.lost if self._members.get(name) is None]
 
     def _review(self) -> None:
         now = self._context.now
         for name in self.find_unlisted():  # an intent about such a member changes no row
             if self._members.intents.is_leaving(name):
-                self.peak.fill_place(name)
+                self.losses.fill_place(name)
         self._awaited_records = {name: end for name, end in self._awaited_records.items() if end > now}
-        self.peak.expire(now, self._started)
+        self.losses.expire(now, self._started)
         self._judge()
         self._log()
 
     # --- results ------------------------------------------------------------------------------------------------------
 
     def _judge(self) -> None:
-        context, local_status, peak = self._context, self._standing, self.peak
+        context, local_status, losses = self._context, self._local_status, self.losses
         alive = self._members.counts[MemberStatus.ALIVE] + (local_status.lifecycle is not Lifecycle.ALIVE)
         # A host behind a broken switch hears from no member. A rack hears from its neighbors, but few of its probes
         # succeed. In a small cluster, the sample would have the same few members many times, and outlast their return.
         hears_nobody = self._isolation.answered_at < self._unanswered_at
-        reaches_few = self._isolation.reaches_few and alive + peak.shortfall > SAMPLE_SIZE
+        reaches_few = self._isolation.reaches_few and alive + losses.shortfall > SAMPLE_SIZE
         is_answered = alive == 1 or not (hears_nobody or reaches_few)
         before = self.completeness
-        peak.follow_minority(context.now, alive, is_answered=is_answered, is_joining=not self._has_exchanged)
+        losses.follow_minority(context.now, alive, is_answered=is_answered, is_joining=not self._has_exchanged)
         self._has_exchanged = local_status.has_met_peer
         changed = self._save_changes()
         awaits_seeds = bool(context.config.seeds or context.config.discovers) and not local_status.has_joined
@@ -209,23 +209,23 @@ class DoubtTracker:
             lacking_records=len(self._awaited_records),
             knows_lost=not self._named_only,
         )
-        self.completeness = judge(context.now, facts, peak)
+        self.completeness = judge(context.now, facts, losses)
         self._publish(before, changed)
         if self.completeness.doubt is not before.doubt:
             self._review_timer.cancel()
-        if (peak.lost or self._awaited_records) and self._review_timer.callback is None:
+        if (losses.lost or self._awaited_records) and self._review_timer.callback is None:
             is_sure = self.completeness.doubt is Doubt.NONE
             self._review_timer = context.after(GRACE if is_sure else REVIEW_PERIOD, self._review)
 
     def _save_changes(self) -> set[str]:
         """Save the tracker's state for crash recovery.
 
-        Return the service hosts whose entries in `peak.lost` changed since the last call.
+        Return the service hosts whose entries in `losses.lost` changed since the last call.
         """
-        changes, peak, changed = self._context.changes, self.peak, set()
+        changes, losses, changed = self._context.changes, self.losses, set()
         while self._changed:
             name = self._changed.pop()
-            row = peak.lost.get(name)
+            row = losses.lost.get(name)
             changes["lost", name] = None if row is None else plain.to_plain(row)
             self._named_only.discard(name)
             if row is not None and not row.member.port:
@@ -235,7 +235,7 @@ class DoubtTracker:
             if row is not None and any(key == RECORD_TAG or key.startswith(TAG_PREFIX) for key in row.member.tags):
                 self._offering[name] = row
                 changed.add(name)
-        state = self._started, self._had_cluster, peak.shortfall, peak.doubted_until
+        state = self._started, self._had_cluster, losses.shortfall, losses.doubted_until
         if state != self._state:
             self._state = changes["doubts"] = state
         return changed
@@ -288,7 +288,7 @@ class DoubtTracker:
 
     def _store(self) -> None:
         # An agent that has met no peer has nothing to add, and a missing file lets the next agent use its snapshot.
-        if self.file is not None and (self._standing.has_met_peer or self._had_cluster):
+        if self.file is not None and (self._local_status.has_met_peer or self._had_cluster):
             self.file.mark_changed()
         members = self._members
         record_bytes = sum(map(len, members.records.values()))
@@ -298,7 +298,7 @@ class DoubtTracker:
     def _encode(self) -> bytes:
         context = self._context
         # A node that has left, and has nothing to join, starts as a cluster of its own.
-        returns = self._standing.lifecycle is Lifecycle.ALIVE or context.config.seeds or context.config.rejoins
+        returns = self._local_status.lifecycle is Lifecycle.ALIVE or context.config.seeds or context.config.rejoins
         return pack([context.wall_time(), list(self._stored_rows())]) if returns else b""
 
     def _stored_rows(self) -> Iterator[tuple[str, bytes, int, bytes, bytes, float, bool, bytes, bool]]:
@@ -307,24 +307,24 @@ class DoubtTracker:
             if row.status is MemberStatus.ALIVE and row.name != self._context.config.node:
                 meta, record = row.meta if may_offer(row.meta) else b"", members.records.get(row.name, b"")
                 yield row.name, row.address, row.port, meta, row.versions, 0.0, True, record, False
-        for number, (name, lost) in enumerate(reversed(self.peak.lost.items())):
-            member, is_replaced = lost.member, number >= self.peak.shortfall
+        for number, (name, lost) in enumerate(reversed(self.losses.lost.items())):
+            member, is_replaced = lost.member, number >= self.losses.shortfall
             with suppress(UserError):  # another encoder may have needed fewer bytes for the tags
                 head = name, member.address, member.port, encode_tags(member.tags), bytes(member.versions)
                 yield *head, now - lost.at, lost.is_fresh, member.record, is_replaced
 
     def _restore(self, file: bytes) -> None:
         """Load the members saved before the agent restarted, and treat the unexpired ones as recently failed."""
-        context, peak = self._context, self.peak
+        context, losses = self._context, self.losses
         written, stored = items(read_value(file))
         age = max(0.0, context.wall_time() - real(written))
         for name, address, port, meta, versions, unseen, was_alive, *later in map(items, items(stored)):
             row = SerfMember(text(name), raw(address), _read_port(port), raw(meta), raw(versions))
             member = row.view(raw(later[0]) if later else b"")
-            if age + real(unseen) < peak.timeout and member.name != context.config.node:
+            if age + real(unseen) < losses.timeout and member.name != context.config.node:
                 self._had_cluster = True
-                peak.note_loss(LostMember(member, context.now - age - real(unseen), flag(was_alive)))
-                peak.shortfall -= len(later) > 1 and flag(later[1])
+                losses.note_loss(LostMember(member, context.now - age - real(unseen), flag(was_alive)))
+                losses.shortfall -= len(later) > 1 and flag(later[1])
 
 
 def _known_by_name(name: str) -> Member:

@@ -189,7 +189,7 @@ class RecordExchange:
 
     def _begin_with_stale(self, name: str) -> None:
         """Reuse a member's service record from before a restart, so that its instances are served without a gap."""
-        lost = self._doubts.peak.lost.get(name)
+        lost = self._doubts.losses.lost.get(name)
         if lost is not None and lost.member.record:
             self._keep(name, make_version(split_entries(lost.member.record)))
 

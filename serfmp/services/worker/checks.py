@@ -46,7 +46,7 @@ RESULT_TIME: Final = 10.0
 RENEWAL_PERIOD: Final = 2.0
 """Seconds between reports of unchanged check states to the detector."""
 
-HOST_TIME: Final = 10.0
+PROCESS_RESTART_TIME: Final = 10.0
 """Seconds allowed for replacing the process that runs a Python check, excluding import time."""
 
 FOLLOW_UP: Final = 0.05
@@ -281,7 +281,7 @@ class Checks:
             self._record(check, str(error), Result())
         else:
             # A Python function may have to wait for its host. This deadline holds only if the host never reports.
-            self._set_deadline(check, check.run, 2 * self._child.config.import_timeout + HOST_TIME)
+            self._set_deadline(check, check.run, 2 * self._child.config.import_timeout + PROCESS_RESTART_TIME)
             after_begin(check.run, partial(self._on_begin, check, check.run))
 
     def _on_begin(self, check: _Check, run: Run) -> None:
