@@ -60,7 +60,7 @@ def leave_and_return_in_turn(trial: Trial) -> None:
     """Gracefully restart the agents, one batch at a time."""
     for number, batch in enumerate(_batches(trial)):
         trial.wait(5 if number else 0)
-        trial.drain(batch)
+        trial.leave_and_stop(batch)
         trial.wait(1)
         trial.start(batch)
 
@@ -68,7 +68,7 @@ def leave_and_return_in_turn(trial: Trial) -> None:
 def restart_all_but_one(trial: Trial) -> None:
     """Gracefully restart all agents at once, except for one that is not a seed node."""
     restarted = trial.members[:-1]
-    trial.drain(restarted)
+    trial.leave_and_stop(restarted)
     trial.wait(2)
     trial.start(restarted)
 
@@ -83,7 +83,7 @@ def restart_unnoticed(trial: Trial) -> None:
 
 def leave(trial: Trial, *, share: float) -> None:
     """Let members leave together."""
-    trial.drain(trial.pick(share))
+    trial.leave_and_stop(trial.pick(share))
 
 
 def join_while_seeds_are_down(trial: Trial) -> None:
@@ -104,7 +104,7 @@ def return_elsewhere(trial: Trial, *, share: float, leaves: bool, down: float) -
     """Restart members at new addresses, as a container scheduler would."""
     moved = trial.pick(share)
     if leaves:
-        trial.drain(moved)
+        trial.leave_and_stop(moved)
     else:
         trial.stop(moved, silent=True)
     trial.relocate(moved)
@@ -117,7 +117,7 @@ def rotate_addresses(trial: Trial, *, leaves: bool) -> None:
     moved = trial.rng.sample(trial.members[1:], 3)
     addresses = [host.config.address for host in moved]
     if leaves:
-        trial.drain(moved)
+        trial.leave_and_stop(moved)
     else:
         trial.stop(moved)
     trial.relocate(moved)
@@ -251,7 +251,7 @@ def divide(trial: Trial, *, share: float, periods: float, udp: Rule = Rule.DROP,
 def miss_routes(trial: Trial) -> None:
     """Restart a member into a temporary partition, where it can reach only a third of its peers."""
     one = trial.pick()
-    trial.drain(one)
+    trial.leave_and_stop(one)
     trial.network.partition(_names(one), _names(host for n, host in enumerate(trial.others(one)) if n % 3))
     trial.start(one)
     _heal_after(trial, LONG)

@@ -139,7 +139,7 @@ class RolloutWorld:
             self.scheduler.after(delay, arrive)
 
 
-class SimulatedClocks:
+class SimulatedProcess:
     """Base class for simulated processes, giving each its own clocks, timers, cluster view and a way to send queries.
 
     A crash cancels the process's timers.
@@ -209,7 +209,7 @@ class SimulatedClocks:
                 world.scheduler.after(delay, partial(deliver, world.nodes[name]))
 
 
-class SimulatedTarget(SimulatedClocks):
+class SimulatedTarget(SimulatedProcess):
     """A Serf agent: it runs the handler for each plain query, and responds if that succeeds."""
 
     def __init__(self, world: RolloutWorld, name: str) -> None:
@@ -259,7 +259,7 @@ class SimulatedTarget(SimulatedClocks):
         self.is_up, self.has_left = True, False
 
 
-class SimulatedTagged(SimulatedTarget):
+class SimulatedOrchestrationAgent(SimulatedTarget):
     """A simulated agent with orchestration enabled, which provides the host and disk for a real `RolloutNode`."""
 
     def __init__(self, world: RolloutWorld, name: str) -> None:
@@ -486,7 +486,7 @@ class SimulatedTagged(SimulatedTarget):
             run.has_succeeded &= not (task.gate and self.offers) or self.healthy_at < math.inf
 
 
-class SimulatedCommand(SimulatedClocks):
+class SimulatedCommand(SimulatedProcess):
     """A simulated `serfmp rollout` process on the host `name`, which runs a real `RolloutDriver`."""
 
     tick = 0.25
@@ -502,7 +502,7 @@ class SimulatedCommand(SimulatedClocks):
     def known_serial(self, name: str) -> int:
         """Return the serial number of the `-keep` release that the local agent has stored under `name`, or 0."""
         own = self.world.nodes[self.name]
-        return own.catch_up.known_serial(name) if isinstance(own, SimulatedTagged) else 0
+        return own.catch_up.known_serial(name) if isinstance(own, SimulatedOrchestrationAgent) else 0
 
     def keep(self, progress: RolloutProgress) -> tuple[ProblemKind, str]:
         """Record on the local agent that hosts should run this rollout's release.
@@ -510,7 +510,7 @@ class SimulatedCommand(SimulatedClocks):
         Return an error if that agent is down or cannot reach most live hosts.
         """
         world, own = self.world, self.world.nodes[self.name]
-        if not isinstance(own, SimulatedTagged) or not own.is_up:
+        if not isinstance(own, SimulatedOrchestrationAgent) or not own.is_up:
             return ProblemKind.NONE, "the agent is down"
         release = make_release(progress, own.releases.get(progress.plan.task.name), self.wall_time())
         world.on_keep(progress, release)

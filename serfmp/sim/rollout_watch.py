@@ -9,7 +9,7 @@ from serfmp.model.services.instances import ServiceState
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import FAILURES, FINISHED, QUERY, VERDICT_OK, EndRun, StartRun, decode_request
 from serfmp.rollout.steps import RolloutQuery
-from serfmp.sim.rollout_hosts import SimulatedCommand, SimulatedTagged, TrueRun
+from serfmp.sim.rollout_hosts import SimulatedCommand, SimulatedOrchestrationAgent, TrueRun
 
 NOTICE_TIME: Final = 8.0
 """Seconds within which a rollout must notice that an already deployed node has failed.
@@ -103,7 +103,7 @@ class DriverWatch:
             for name in (self._progress.counted if self._plan.task.gate else ())
             if not self._world.nodes[name].has_left
             and self._truth(name).passed_at < self._truth(name).falls_at < before
-            and isinstance(node := self._world.nodes[name], SimulatedTagged)
+            and isinstance(node := self._world.nodes[name], SimulatedOrchestrationAgent)
             and "web" in node.failing()
         ]
 

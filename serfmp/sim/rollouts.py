@@ -45,7 +45,13 @@ from serfmp.sim.fleets import FleetHistory
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Conditions, Network, Scheduler
 from serfmp.sim.rollbacks import RollbackHistory
-from serfmp.sim.rollout_hosts import DETECTION, RolloutWorld, SimulatedCommand, SimulatedTagged, SimulatedTarget
+from serfmp.sim.rollout_hosts import (
+    DETECTION,
+    RolloutWorld,
+    SimulatedCommand,
+    SimulatedOrchestrationAgent,
+    SimulatedTarget,
+)
 from serfmp.sim.rollout_watch import CLOCK_ERROR, DriverWatch
 
 FAULT_TIME: Final = 40.0
@@ -73,7 +79,9 @@ class RolloutHistory:
         conditions = Conditions(longest=0.3, loss=loss, duplicate=0.1, straggle=0.1, latest=3.0)
         self._network = Network(rng, conditions, scheduler)
         self._world = world = RolloutWorld(rng, scheduler, self._network, self._on_start, rng.choice((0.0, 0.0, 0.2)))
-        self._tagged = [SimulatedTagged(world, f"{rng.randrange(100):02}-t{n}") for n in range(rng.randint(2, 7))]
+        self._tagged = [
+            SimulatedOrchestrationAgent(world, f"{rng.randrange(100):02}-t{n}") for n in range(rng.randint(2, 7))
+        ]
         untagged = [SimulatedTarget(world, f"{rng.randrange(100):02}-s{n}") for n in range(rng.choice((0, 0, 2, 4)))]
         world.on_end, world.relapse_rate = self._on_end, rng.choice((0.0, 0.0, 0.4))
         world.nodes = {node.name: node for node in (*self._tagged, *untagged)}
@@ -127,7 +135,7 @@ class RolloutHistory:
                 self._abort(rollout)
                 self._wait_for_commands()
         self._pass(60)
-        self._command("compares the words").drive(self._compare_words(), lambda: None)
+        self._command("compares the words").drive(self._compare_statuses(), lambda: None)
         self._wait_for_commands()
         succeeded = self.counts["outcome ok"]
         self._begin(RolloutOptions(parallel="100%", timeout=TIMEOUT, gate=0))
@@ -162,7 +170,7 @@ class RolloutHistory:
         missed = [name for name, one in report.nodes.items() if nodes[name].is_up and one.state is not RunState.OK]
         self._require(report.outcome == "ok" and not missed, f"live: {report.outcome}, {missed}, {report.problems}")
 
-    def _terminate(self, node: SimulatedTagged, *, leaves: bool = False) -> None:
+    def _terminate(self, node: SimulatedOrchestrationAgent, *, leaves: bool = False) -> None:
         if node.is_up:
             self._say(f"terminates {node.name}")
             node.crash()
@@ -171,7 +179,7 @@ class RolloutHistory:
     def _has_ended(self, rollout: str) -> bool:
         return any(rollout in node.files and not self._holds(rollout, node) for node in self._tagged)
 
-    def _holds(self, rollout: str, node: SimulatedTagged) -> bool:
+    def _holds(self, rollout: str, node: SimulatedOrchestrationAgent) -> bool:
         return rollout in node.files and not decode(node.files[rollout], StoredRun).is_ended
 
     # --- operators ----------------------------------------------------------------------------------------------------
@@ -391,7 +399,7 @@ class RolloutHistory:
         if run.is_busy and (request.kill or not run.is_in_handler) and not self._plans[request.id].task.reboot:
             self._scheduler.after(STOP_TIME, check)
 
-    def _compare_words(self) -> Procedure[None]:
+    def _compare_statuses(self) -> Procedure[None]:
         summaries, _ = yield from status_queries.list_all(orchestration_members(self._world.members()))
         for summary in summaries:
             progress = RolloutProgress(self._plans[summary.task.id])
@@ -401,7 +409,7 @@ class RolloutHistory:
                 shown is summary.status, f"word: {summary.task.id} is {shown}, and listed as {summary.status}"
             )
 
-    def _has_started(self, rollout: str, node: SimulatedTagged) -> bool:
+    def _has_started(self, rollout: str, node: SimulatedOrchestrationAgent) -> bool:
         return rollout in node.files and decode(node.files[rollout], StoredRun).state is not RunState.WAITING
 
     def _check_abort(self, rollout: str, started: set[str]) -> None:

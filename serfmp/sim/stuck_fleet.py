@@ -22,7 +22,7 @@ from serfmp.rollout.progress import RolloutReport
 from serfmp.rollout.steps import RolloutQuery
 from serfmp.sim.invariants import BrokenError
 from serfmp.sim.network import Conditions, Network, Scheduler
-from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged
+from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedOrchestrationAgent
 
 NAME: Final = "deploy"
 BALANCER: Final = "lb"
@@ -50,7 +50,7 @@ class Effect(StrEnum):
     """The service fails ten seconds after a successful deploy."""
 
 
-class ScriptedHost(SimulatedTagged):
+class ScriptedHost(SimulatedOrchestrationAgent):
     """A host that accepts any rollout name. `effects` sets the handler's behavior for each payload."""
 
     def __init__(self, world: RolloutWorld, name: str) -> None:
@@ -131,7 +131,7 @@ class StuckFleet:
     def __init__(self, names: Iterable[str], seed: int = 0, **options: Any) -> None:
         rng, scheduler = Random(seed), Scheduler()
         self.world = RolloutWorld(rng, scheduler, Network(rng, Conditions(), scheduler), lambda *_: None, 0.0)
-        self.balancer = self.world.nodes[BALANCER] = SimulatedTagged(self.world, BALANCER)
+        self.balancer = self.world.nodes[BALANCER] = SimulatedOrchestrationAgent(self.world, BALANCER)
         self.balancer.offers = ()
         self.hosts: dict[str, ScriptedHost] = {}
         self.commands: dict[str, SimulatedCommand] = {}

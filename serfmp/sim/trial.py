@@ -125,7 +125,7 @@ class Trial(Cluster):
             self._excused.add(host.name)
             self.crash(host, silent)
 
-    def drain(self, hosts: list[SimulatedHost]) -> None:
+    def leave_and_stop(self, hosts: list[SimulatedHost]) -> None:
         """Make agents leave gracefully, and stop them once all have left."""
         requests = [(host, self.leave(host)) for host in hosts]
         while any(number not in host.answers for host, number in requests):

@@ -10,7 +10,7 @@ from serfmp.rollout.node.run_host import RunEnd
 from serfmp.rollout.planning import RolloutOptions, make_plan
 from serfmp.rollout.steps import Gather, ask
 from serfmp.sim.network import Conditions, Network, Scheduler
-from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged, SimulatedTarget
+from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedOrchestrationAgent, SimulatedTarget
 
 KEEP = {"service": "web", "drain": 1, "keep": True}
 
@@ -18,7 +18,7 @@ KEEP = {"service": "web", "drain": 1, "keep": True}
 def make_world(tagged, untagged=()):
     rng, scheduler = Random(1), Scheduler()
     world = RolloutWorld(rng, scheduler, Network(rng, Conditions(), scheduler), lambda *_: None, 0.0)
-    world.nodes = {name: SimulatedTagged(world, name) for name in tagged}
+    world.nodes = {name: SimulatedOrchestrationAgent(world, name) for name in tagged}
     world.nodes |= {name: SimulatedTarget(world, name) for name in untagged}
     return world
 
@@ -101,7 +101,7 @@ class Operator:
 
     def add(self, name):
         """Add a host that serves another release, and has no values."""
-        self.nodes[name] = SimulatedTagged(self.world, name)
+        self.nodes[name] = SimulatedOrchestrationAgent(self.world, name)
         return self.nodes[name]
 
     def kept(self):

@@ -8,45 +8,50 @@ from pathlib import Path
 import pytest
 
 from serfmp.sim.explorer.history import History
-from serfmp.sim.explorer.setups import Cure, Fault, Incident, Release, Setup, Twist
+from serfmp.sim.explorer.setups import Complication, Fault, Incident, Recovery, Release, Setup
 
 DIRECTORY = Path(__file__).parents[1] / "data" / "stories"
 KEEP, TAG = "-service -drain -keep", "-tag -drain -keep"
-ADVICE, ROLLBACK, FIX = (Cure.ADVICE,), (Cure.ROLLBACK,), (Cure.FIX,)
+ADVICE, ROLLBACK, FIX = (Recovery.ADVICE,), (Recovery.ROLLBACK,), (Recovery.FIX,)
 
 STORIES = {
     "deploy-two-at-a-time": (Setup("abcl", flags="-service -drain -parallel"),),
-    "release-does-not-start": (Setup("abl", True, KEEP, Release.DOES_NOT_START, cures=ADVICE),),
-    "release-crashes-on-one-host": (Setup("abcl", True, KEEP, Release.CRASHES_ON_A, cures=ROLLBACK),),
-    "release-crashes-everywhere": (Setup("abcl", True, TAG, Release.CRASHES_EVERYWHERE, cures=ROLLBACK),),
-    "fix-after-a-crash-everywhere": (Setup("abl", True, KEEP, Release.CRASHES_EVERYWHERE, cures=FIX),),
-    "fix-leaves-out-a-crashed-host": (Setup("abcl", True, KEEP, Release.CRASHES_ON_A, cures=FIX),),
-    "download-server-is-down": (Setup("abcl", False, KEEP, Release.SERVER_DOWN, cures=ADVICE * 2),),
-    "aborted-canary": (Setup("abl", False, KEEP, twist=Twist.ABORT, cures=ADVICE),),
-    "paused-canary-crashes": (Setup("abl", False, KEEP, Release.CRASHES_ON_A, Twist.PAUSE, ADVICE),),
-    "stopped-application": (Setup("abcl", True, KEEP, Release.DOES_NOT_START, Twist.STOPPED, ADVICE),),
-    "rollback-while-a-host-catches-up": (Setup("abcl", False, KEEP, twist=Twist.LATE, cures=ROLLBACK),),
-    "crash-loop-during-a-rollback": (Setup("abl", False, KEEP, cures=ROLLBACK), Incident(52, Fault.CRASH_EVERYWHERE)),
-    "interrupted-rollback": (Setup("abl", False, KEEP, cures=ROLLBACK), Incident(62, Fault.CTRL_C)),
+    "release-does-not-start": (Setup("abl", True, KEEP, Release.DOES_NOT_START, recoveries=ADVICE),),
+    "release-crashes-on-one-host": (Setup("abcl", True, KEEP, Release.CRASHES_ON_A, recoveries=ROLLBACK),),
+    "release-crashes-everywhere": (Setup("abcl", True, TAG, Release.CRASHES_EVERYWHERE, recoveries=ROLLBACK),),
+    "fix-after-a-crash-everywhere": (Setup("abl", True, KEEP, Release.CRASHES_EVERYWHERE, recoveries=FIX),),
+    "fix-leaves-out-a-crashed-host": (Setup("abcl", True, KEEP, Release.CRASHES_ON_A, recoveries=FIX),),
+    "download-server-is-down": (Setup("abcl", False, KEEP, Release.SERVER_DOWN, recoveries=ADVICE * 2),),
+    "aborted-canary": (Setup("abl", False, KEEP, complication=Complication.ABORT, recoveries=ADVICE),),
+    "paused-canary-crashes": (Setup("abl", False, KEEP, Release.CRASHES_ON_A, Complication.PAUSE, ADVICE),),
+    "stopped-application": (Setup("abcl", True, KEEP, Release.DOES_NOT_START, Complication.STOPPED, ADVICE),),
+    "rollback-while-a-host-catches-up": (
+        Setup("abcl", False, KEEP, complication=Complication.LATE, recoveries=ROLLBACK),
+    ),
+    "crash-loop-during-a-rollback": (
+        Setup("abl", False, KEEP, recoveries=ROLLBACK),
+        Incident(52, Fault.CRASH_EVERYWHERE),
+    ),
+    "interrupted-rollback": (Setup("abl", False, KEEP, recoveries=ROLLBACK), Incident(62, Fault.CTRL_C)),
     "crashed-host-is-off-during-the-rollback": (
-        Setup("abcl", True, KEEP, Release.CRASHES_ON_A, cures=ROLLBACK),
+        Setup("abcl", True, KEEP, Release.CRASHES_ON_A, recoveries=ROLLBACK),
         Incident(62, Fault.POWER_LOSS, "a"),
     ),
     "pair-loses-a-host-during-the-drain": (Setup("ab"), Incident(4, Fault.POWER_LOSS, "b")),
-    "peer-fails-after-an-undrain": (Setup(twist=Twist.UNDRAINED), Incident(4, Fault.FAILING_CHECK, "b")),
+    "peer-fails-after-an-undrain": (Setup(complication=Complication.UNDRAINED), Incident(4, Fault.FAILING_CHECK, "b")),
     "agent-restarts-during-the-drain": (Setup(), Incident(5, Fault.AGENT_RESTART, "a")),
     "host-leaves-before-its-turn": (Setup("abcl"), Incident(5, Fault.LEAVE, "c")),
     "host-is-in-another-rollout": (Setup("abl"), Incident(0, Fault.OTHER_ROLLOUT, "a")),
     "abort-during-the-drain": (Setup(), Incident(5, Fault.ABORT)),
     "command-is-killed-and-resumed": (Setup("abcl"), Incident(15, Fault.KILL_AND_RESUME)),
     "rollback-replaces-a-running-deploy": (Setup(), Incident(15, Fault.ROLLBACK)),
-    "mistyped-rollback": (Setup("abl", False, KEEP, cures=(Cure.TYPO, Cure.DOCTOR)),),
+    "mistyped-rollback": (Setup("abl", False, KEEP, recoveries=(Recovery.TYPO, Recovery.DOCTOR)),),
     "mistyped-rollback-after-a-crash": (
-        Setup("abl", False, KEEP, Release.CRASHES_EVERYWHERE, cures=(Cure.TYPO_BREAKS, Cure.SHOW)),
+        Setup("abl", False, KEEP, Release.CRASHES_EVERYWHERE, recoveries=(Recovery.TYPO_BREAKS, Recovery.SHOW)),
     ),
-    "handler-hangs": (Setup("abl", False, KEEP, Release.HANGS, cures=(Cure.COMMAND,)),),
+    "handler-hangs": (Setup("abl", False, KEEP, Release.HANGS, recoveries=(Recovery.COMMAND,)),),
     "broken-host-needs-a-person": (
-        Setup("abl", False, KEEP, cures=(Cure.ROLLBACK, Cure.COMMAND)),
+        Setup("abl", False, KEEP, recoveries=(Recovery.ROLLBACK, Recovery.COMMAND)),
         Incident(45, Fault.FAILING_HANDLER, "a"),
     ),
 }

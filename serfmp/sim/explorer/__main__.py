@@ -48,7 +48,11 @@ def search(suite: str, depth: int, setup: Setup) -> Tally:
         tally.violating += bool(unknown)
         tally.accepted += bool(history.violations) and not unknown
         for rule in unknown:
-            faults = [str(one.fault) for one in history.incidents] or [setup.release, setup.twist, *setup.cures]
+            faults = [str(one.fault) for one in history.incidents] or [
+                setup.release,
+                setup.complication,
+                *setup.recoveries,
+            ]
             cause = f"{rule} <- {', '.join(filter(None, faults))}"
             tally.causes[cause] += 1
             tally.stories.setdefault(cause, [str(setup), *history.story])

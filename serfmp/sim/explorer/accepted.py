@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from serfmp.sim.explorer.history import History
-from serfmp.sim.explorer.setups import Cure, Fault, Release
+from serfmp.sim.explorer.setups import Fault, Recovery, Release
 
 
 class Limit(NamedTuple):
@@ -33,7 +33,7 @@ def _is_unmarked_deploy(history: History) -> bool:
 
 
 def _is_crash_in_rollback(history: History) -> bool:
-    has_rollback = bool(set(history.setup.cures) - {Cure.FIX}) or _has(history, Fault.ROLLBACK)
+    has_rollback = bool(set(history.setup.recoveries) - {Recovery.FIX}) or _has(history, Fault.ROLLBACK)
     return has_rollback and _has(history, Fault.CRASH, Fault.FAILING_CHECK)
 
 
@@ -56,7 +56,7 @@ LIMITS: Final = (
     Limit(
         "A crash loop can stop a deploy at the last instance; repeat the command, or roll back.",
         ("outage",),
-        lambda history: Cure.FIX in history.setup.cures and _has_crash(history),
+        lambda history: Recovery.FIX in history.setup.recoveries and _has_crash(history),
     ),
     Limit(
         "A host that becomes unreachable but stays `alive` counts as serving until the command next asks it.",
@@ -66,7 +66,7 @@ LIMITS: Final = (
     Limit(
         "While the host on which a rollback failed is down, only the command that saw the failure knows of it.",
         ("safe: the version",),
-        lambda history: _has(history, Fault.POWER_LOSS) and Cure.COMMAND not in history.setup.cures,
+        lambda history: _has(history, Fault.POWER_LOSS) and Recovery.COMMAND not in history.setup.recoveries,
     ),
 )
 

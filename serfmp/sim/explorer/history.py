@@ -22,7 +22,17 @@ from serfmp.rollout.steps import Procedure
 from serfmp.sim.explorer import readers
 from serfmp.sim.explorer.hosts import HANDLER_TIME, NAME, OPERATOR, SERVICE, AppCommand, AppHost, AppWorld
 from serfmp.sim.explorer.options import Abort, Line, Option, Resume, Undrain, list_options
-from serfmp.sim.explorer.setups import BALANCER, CHOICES, PLACES, Cure, Fault, Incident, Release, Setup, Twist
+from serfmp.sim.explorer.setups import (
+    BALANCER,
+    CHOICES,
+    FOLLOW_ADVICE,
+    Complication,
+    Fault,
+    Incident,
+    Recovery,
+    Release,
+    Setup,
+)
 from serfmp.sim.network import Conditions, Network, Scheduler
 from serfmp.sim.rollout_hosts import SimulatedCommand
 
@@ -91,7 +101,7 @@ class History:
         self._spread_releases()
         self._play()
         steps = sorted({at for at in self.steps if not incidents or at > incidents[-1].at})
-        if {*PLACES, *CHOICES}.isdisjoint(setup.cures):  # otherwise the operator has gone on to the end
+        if {*FOLLOW_ADVICE, *CHOICES}.isdisjoint(setup.recoveries):  # otherwise the operator has gone on to the end
             self._repair()
         self.steps = steps
 
@@ -100,7 +110,7 @@ class History:
         self._prepare()
         for incident in self.incidents:
             self._clock.after(incident.at, partial(self._inject, incident.fault, incident.host))
-        if setup.twist is Twist.LATE:
+        if setup.complication is Complication.LATE:
             self._hosts[-1].crash()
             self._wait(NOTICE_TIME)
         self._wait(3)
@@ -111,43 +121,45 @@ class History:
         elif setup.release is Release.HANGS:
             world.hanging_releases.add(NEW)
         world.is_server_down = setup.release is Release.SERVER_DOWN
-        pause: dict[str, Any] = {"canary": 1, "pause": True} if setup.twist in {Twist.PAUSE, Twist.ABORT} else {}
-        self._main = self._deploy(GOOD if setup.twist is Twist.AGAIN else NEW, **pause)
+        pause: dict[str, Any] = (
+            {"canary": 1, "pause": True} if setup.complication in {Complication.PAUSE, Complication.ABORT} else {}
+        )
+        self._main = self._deploy(GOOD if setup.complication is Complication.AGAIN else NEW, **pause)
         self._settle()
-        if setup.twist is Twist.ABORT:
+        if setup.complication is Complication.ABORT:
             self._inject(Fault.ABORT)
             self._settle()
-        elif setup.twist is Twist.LATE:
+        elif setup.complication is Complication.LATE:
             self._hosts[-1].restart()
         if setup.release is Release.CRASHES_ON_A:
             self._inject(Fault.CRASH, "a")
         elif setup.release is Release.CRASHES_EVERYWHERE:
             self._inject(Fault.CRASH_EVERYWHERE)
-        if setup.cures:
-            self._apply_cures()
+        if setup.recoveries:
+            self._apply_recoveries()
         if any(command.is_up for command in self._commands):  # a late fault has started it
             self._settle()
         if any(host.is_healthy and host.drains and not host.has_run_handler for host in self._find_fleet()):
-            self._break("restore: a host stays drained")
+            self._add_violation("restore: a host stays drained")
 
     def _prepare(self) -> None:
         """Set up the fleet's starting state, usually by deploying the good release."""
         self._world.handler_time = QUICK_HANDLER
-        if self.setup.twist is not Twist.FIRST:
+        if self.setup.complication is not Complication.FIRST:
             self._deploy(GOOD)
             self._settle()
-        if self.setup.twist is Twist.UNDRAINED:
+        if self.setup.complication is Complication.UNDRAINED:
             self._hosts[0].fails_handlers = True
             self._deploy(GOOD)
             self._settle()
             self._hosts[0].fails_handlers = False
             self._hosts[0].drains.clear()
-        elif self.setup.twist is Twist.STOPPED:
+        elif self.setup.complication is Complication.STOPPED:
             self._hosts[-1].is_stopped = True
             self._hosts[-1].set_running(is_running=False)
         for host in self._hosts:
             host.has_run_handler = False
-        if self.setup.twist is Twist.PATCH:
+        if self.setup.complication is Complication.PATCH:
             self._hosts[0].fails_handlers = True
             self._main = self._deploy(b"", name="config", keep=False)
             self._settle()
@@ -169,129 +181,129 @@ class History:
                 if not host.is_stopped:
                     host.start_application()
         self._wait(2)
-        if self.setup.cures and report and report.outcome is RolloutOutcome.OK and report.plan.task.keep:
+        if self.setup.recoveries and report and report.outcome is RolloutOutcome.OK and report.plan.task.keep:
             payload = report.plan.task.payload
             self._wait(CATCH_UP_TIME, lambda: self._serves_everywhere(payload))
             if not self._serves_everywhere(payload):
-                self._break("catch-up: a host stays behind")
+                self._add_violation("catch-up: a host stays behind")
         if any(command.progress.plan.task.name != NAME for command in self._commands):
             self._deploy(b"", name="config", keep=False)  # only that ends the drains of its name
             self._settle()
-        is_fix = not self.setup.cures or self.setup.cures[-1] is Cure.FIX
-        payload = self._cure(Cure.FIX if is_fix else Cure.ROLLBACK)
+        is_fix = not self.setup.recoveries or self.setup.recoveries[-1] is Recovery.FIX
+        payload = self._recover(Recovery.FIX if is_fix else Recovery.ROLLBACK)
         named = {node for command in self._commands for node in command.progress.plan.left_alone}
         if crashed := [host.name for host in self._find_fleet() if host.name in named and not host.is_running]:
             self._begin(Line(payload, {"nodes": crashed}))  # as the warning says
             self._settle()
         if not self._serves_everywhere(payload):
-            self._break("repair: one more command is not enough")
+            self._add_violation("repair: one more command is not enough")
 
     # --- the operator -------------------------------------------------------------------------------------------------
 
-    def _apply_cures(self) -> None:
+    def _apply_recoveries(self) -> None:
         self.steps = [self._find_next_step()]
         self._wait(NOTICE_TIME + 1)
-        for cure in self.setup.cures:
-            if cure in PLACES:
-                self._follow(cure)
-            elif cure in CHOICES:
-                self._take_options(cure)
+        for recovery in self.setup.recoveries:
+            if recovery in FOLLOW_ADVICE:
+                self._follow(recovery)
+            elif recovery in CHOICES:
+                self._take_options(recovery)
             else:
-                self._cure(cure)
+                self._recover(recovery)
 
-    def _cure(self, cure: Cure) -> bytes:
+    def _recover(self, recovery: Recovery) -> bytes:
         """Run a recovery command to completion. Return the release that it deploys."""
         world = self._world
         typos = {
-            Cure.TYPO: world.unknown_releases,
-            Cure.TYPO_BREAKS: world.broken_releases,
-            Cure.TYPO_HANGS: world.hanging_releases,
+            Recovery.TYPO: world.unknown_releases,
+            Recovery.TYPO_BREAKS: world.broken_releases,
+            Recovery.TYPO_HANGS: world.hanging_releases,
         }
-        if cure in typos:
-            typos[cure].add(TYPO)
+        if recovery in typos:
+            typos[recovery].add(TYPO)
             self._main = self._roll_back(TYPO)
             self._settle()
             return TYPO
-        if cure is Cure.NEXT:
+        if recovery is Recovery.NEXT:
             self._main = self._begin(Line(FIX, self._find_options(), replace=False))
             self._settle()
             return FIX
-        payload, good = FIX if cure is Cure.FIX else GOOD, self._find_serving(GOOD)
-        if cure is Cure.FIX:
+        payload, good = FIX if recovery is Recovery.FIX else GOOD, self._find_serving(GOOD)
+        if recovery is Recovery.FIX:
             self._main = self._deploy(FIX)
-        elif cure is Cure.ADVICE and self._advice.remedies:
-            self._type(self._advice.remedies[0])
+        elif recovery is Recovery.ADVICE and self._advice.remedies:
+            self._run_remedy(self._advice.remedies[0])
         else:
             self._main = self._roll_back()
         self._settle()
-        if cure is not Cure.FIX and len(self._find_serving(GOOD) - self._struck) < len(good - self._struck):
-            self._break("good: a rollback takes out a good host")
+        if recovery is not Recovery.FIX and len(self._find_serving(GOOD) - self._struck) < len(good - self._struck):
+            self._add_violation("good: a rollback takes out a good host")
         is_stopped = self._main is not None and (self._main.is_interrupted or self._main.progress.is_aborted)
         is_hindered = self._world.is_server_down or self._struck or is_stopped
         if not is_hindered and not any(host.serves for host in self._hosts):
-            self._break("outage: the remedy gives up")
+            self._add_violation("outage: the remedy gives up")
         return payload
 
-    def _type(self, remedy: Remedy) -> None:
+    def _run_remedy(self, remedy: Remedy) -> None:
         self._main = self._begin(Line.of(remedy))
 
-    def _follow(self, place: Cure) -> None:
+    def _follow(self, place: Recovery) -> None:
         """Follow the advice from one source, such as `doctor`, until the fleet is healthy or needs manual repair."""
         for _ in range(REMEDIES_LIMIT):
             report = self._main.progress.report() if self._main else None
             advice = self._read_advice()
             is_done = self._is_healthy()
-            if report is None or (report.outcome is RolloutOutcome.REFUSED and not advice[Cure.COMMAND]):
+            if report is None or (report.outcome is RolloutOutcome.REFUSED and not advice[Recovery.COMMAND]):
                 break  # its error names the obstacle
             if report.outcome is not RolloutOutcome.OK and not is_done:
                 for name in (name for name, found in advice.items() if not found):
-                    self._break(f"named: no remedy from {name.removeprefix('follow ')}")
+                    self._add_violation(f"named: no remedy from {name.removeprefix('follow ')}")
             if report.outcome is RolloutOutcome.OK or (is_done and not advice[place].remedies):
                 # A rollout's advice need not cover failures that occur after it was `ok`.
                 if not (is_done or self._has_late_crash() or self._needs_person()):
-                    self._break("follow: the advice ends, but the fleet is not healthy")
+                    self._add_violation("follow: the advice ends, but the fleet is not healthy")
                 return
             if not advice[place]:
-                self._break("follow: the advice ends, but the fleet is not healthy")
+                self._add_violation("follow: the advice ends, but the fleet is not healthy")
                 return
             if advice[place].repair.startswith(TYPO.decode()):
                 # The operator reads the typo in the statement, and corrects it in the printed command.
-                self._type_blindly(replace(advice[place].remedies[0], payload=GOOD), report)
+                self._run_first_remedy(replace(advice[place].remedies[0], payload=GOOD), report)
                 continue
-            said = advice[Cure.COMMAND].repair
+            said = advice[Recovery.COMMAND].repair
             if advice[place].repair or (said and not said.startswith(TYPO.decode())):
                 break
-            self._type_blindly(advice[place].remedies[0], report)
+            self._run_first_remedy(advice[place].remedies[0], report)
         else:
-            self._break("follow: the advice does not end")
+            self._add_violation("follow: the advice does not end")
             return
         if not (self._is_healthy() or self._needs_person()):
-            self._break("follow: a person is called, although a command would do")
+            self._add_violation("follow: a person is called, although a command would do")
 
-    def _type_blindly(self, remedy: Remedy, last: RolloutReport) -> None:
+    def _run_first_remedy(self, remedy: Remedy, last: RolloutReport) -> None:
         payload, states = last.plan.task.payload, {status.state for status in last.nodes.values()}
         hangs = any(last.plan.task.id in host.handlers for host in self._hosts)
         has_failed = hangs or bool(states & {RunState.FAILED, RunState.UNHEALTHY})
         if remedy.payload == payload and has_failed and RunState.OK not in states:
-            self._break("safe: the version that has just failed is repeated")
+            self._add_violation("safe: the version that has just failed is repeated")
         self._is_following = True
-        self._type(remedy)
+        self._run_remedy(remedy)
         self._settle()
         self._is_following = False
 
-    def _take_options(self, choice: Cure) -> None:
+    def _take_options(self, choice: Recovery) -> None:
         """After each failed command, run the suggestion selected by `choice`, until one succeeds or none is offered."""
         taken: list[object] = []
         while self._main and (report := self._main.progress.report()).outcome is not RolloutOutcome.OK:
             options = list_options(self._typed, report, self._advice)
             if not options:
                 if not (self._needs_person() or self._advice.repair):
-                    self._break("circle: no option is offered, although a command would do")
+                    self._add_violation("circle: no option is offered, although a command would do")
                 return
             option = options[CHOICES[choice]][-1]
             situation = option, [(host.installed, host.serves, bool(host.handlers)) for host in self._hosts]
             if situation in taken or len(taken) == OPTIONS_LIMIT:
-                self._break("circle: an option leads back to itself")
+                self._add_violation("circle: an option leads back to itself")
                 return
             taken.append(situation)
             self._take(option)
@@ -318,17 +330,17 @@ class History:
         self._main = self._begin(self._typed)
         self._settle()
 
-    def _read_advice(self) -> dict[Cure, Advice]:
+    def _read_advice(self) -> dict[Recovery, Advice]:
         """Return what the last command has printed, and what `-show` and `doctor` print now."""
-        found = {Cure.COMMAND: self._advice}
+        found = {Recovery.COMMAND: self._advice}
 
         def procedure() -> Procedure[None]:
-            found[Cure.SHOW] = yield from readers.read_show(NAME, self._world.members(), self._home.releases)
-            found[Cure.DOCTOR] = yield from readers.read_doctor(self._world.members(), self._home.releases)
+            found[Recovery.SHOW] = yield from readers.read_show(NAME, self._world.members(), self._home.releases)
+            found[Recovery.DOCTOR] = yield from readers.read_doctor(self._world.members(), self._home.releases)
 
         SimulatedCommand(self._world, self._home.name).drive(procedure(), lambda: None)
-        self._wait(COMMAND_TIME, lambda: Cure.DOCTOR in found)
-        for place in PLACES:
+        self._wait(COMMAND_TIME, lambda: Recovery.DOCTOR in found)
+        for place in FOLLOW_ADVICE:
             advice = found.setdefault(place, Advice())
             self._check_direction(advice)
             self._say(f"advice, to {place}: {advice.repair or ''.join(one.command for one in advice.remedies[:1])}")
@@ -348,7 +360,7 @@ class History:
             host.fails_handlers or host.hangs_handlers or host.is_sick or host.is_firewalled or not host.is_up
             for host in self._hosts
         )
-        return is_broken or self._world.is_server_down or self.setup.twist is Twist.FIRST
+        return is_broken or self._world.is_server_down or self.setup.complication is Complication.FIRST
 
     def _find_options(self) -> dict[str, Any]:
         flags = self.setup.flags.split()
@@ -411,11 +423,11 @@ class History:
         self._note_step(f"FAULT: {fault} {name}".rstrip())
         main = self._main
         if name:
-            self._strike(fault, self._nodes[name])
+            self._apply_fault(fault, self._nodes[name])
         elif fault is Fault.CRASH_EVERYWHERE:
             self._world.broken_releases.add(NEW)
             for host in self._hosts:
-                self._strike(Fault.CRASH, host)
+                self._apply_fault(Fault.CRASH, host)
         elif fault is Fault.ROLLBACK:
             self._main = self._roll_back() or main
         elif main and fault is Fault.CTRL_C:
@@ -426,7 +438,7 @@ class History:
             main.crash()
             self._main = self._launch(main.progress.plan, lambda command: procedures.resume(command.progress, command))
 
-    def _strike(self, fault: Fault, host: AppHost) -> None:
+    def _apply_fault(self, fault: Fault, host: AppHost) -> None:
         if fault is not Fault.CRASH:
             self._struck.add(host.name)
         match fault:
@@ -471,14 +483,14 @@ class History:
         is_driven = any(command.is_up and command.progress.plan.task.id == task.id for command in self._commands)
         is_forced = self._main is not None and self._main.progress.force
         if others and is_known and (is_driven or task.catches_up) and not is_forced:
-            self._break(f"serving: the {cause} begins")
+            self._add_violation(f"serving: the {cause} begins")
             if self._is_following:
-                self._break("safe: the remedy causes an outage")
+                self._add_violation("safe: the remedy causes an outage")
 
     def on_handler(self, host: AppHost, task: RolloutTask) -> None:
         """Record a violation if a `-service` rollout reinstalls a deliberately stopped application."""
         if host.is_stopped and task.service:
-            self._break("stopped: the application is installed again")
+            self._add_violation("stopped: the application is installed again")
 
     def _check_verdict(self, command: AppCommand) -> None:
         report, task = command.progress.report(), command.progress.plan.task
@@ -487,12 +499,12 @@ class History:
             for host in self._find_fleet():
                 has_release = host.installed == task.payload and host.has_started and NAME not in host.drains
                 if not has_release and host.name not in {*report.absent, *report.plan.left_out, *command.progress.skip}:
-                    self._break("verdict: ok, but a host does not serve the release")
+                    self._add_violation("verdict: ok, but a host does not serve the release")
 
     def _check_direction(self, advice: Advice) -> None:
         is_leaving = self._typed.is_rollback and self._typed.payload != NEW
         if is_leaving and any(remedy.payload == NEW for remedy in advice.remedies):
-            self._break("leave: a remedy installs the release that is being left")
+            self._add_violation("leave: a remedy installs the release that is being left")
 
     def _check_advice(self, command: AppCommand) -> None:
         self._check_direction(self._advice)
@@ -506,9 +518,9 @@ class History:
         is_due = task.payload == NEW and is_last and has_changed_host and is_unfinished and not report.is_ended
         is_due |= task.payload == NEW and has_changed_host and command.progress.is_aborted and not report.problems
         is_due &= not task.rollback
-        has_way_back = self.setup.twist is not Twist.FIRST
+        has_way_back = self.setup.complication is not Complication.FIRST
         if is_due and is_unfinished and has_way_back and [one.payload for one in self._advice.remedies[:1]] != [GOOD]:
-            self._break("advice: the rollback is not suggested")
+            self._add_violation("advice: the rollback is not suggested")
 
     def _find_fleet(self) -> list[AppHost]:
         """Return the live hosts that belong to the service."""
@@ -520,7 +532,7 @@ class History:
     def _serves_everywhere(self, payload: bytes) -> bool:
         return self._find_serving(payload).issuperset(host.name for host in self._find_fleet())
 
-    def _break(self, rule: str) -> None:
+    def _add_violation(self, rule: str) -> None:
         self.violations.add(rule)
         self._say(f"BROKEN {rule}")
 
@@ -543,7 +555,7 @@ class History:
         """Wait until the commands have ended, and the hosts have finished their runs."""
         self._wait(COMMAND_TIME, lambda: not any(command.is_up for command in self._commands))
         if any(command.is_up for command in self._commands):
-            self._break("repair: a command does not end")
+            self._add_violation("repair: a command does not end")
         self._wait(DRAIN + HANDLER_TIME + GATE, lambda: not any(host.handlers or host.drains for host in self._hosts))
         self._wait(2)
 

@@ -18,7 +18,7 @@ from serfmp.rollout.node.registered import InstanceHealth
 from serfmp.rollout.node.run_host import RunEnd
 from serfmp.rollout.steps import RolloutQuery
 from serfmp.services.detector.own_record import OwnRecord
-from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedTagged
+from serfmp.sim.rollout_hosts import RolloutWorld, SimulatedCommand, SimulatedOrchestrationAgent
 
 NAME: Final = "deploy"
 SERVICE: Final = "web"
@@ -70,7 +70,7 @@ class AppWorld(RolloutWorld):
         return "it may be partitioned" if 2 * statuses.count("alive") <= len(statuses) else ""
 
 
-class AppHost(SimulatedTagged):
+class AppHost(SimulatedOrchestrationAgent):
     """A simulated application host. If `registers` is true, its service is registered only while the app runs."""
 
     world: AppWorld

@@ -24,7 +24,7 @@ class Release(StrEnum):
     """The release's handler runs past the timeout."""
 
 
-class Twist(StrEnum):
+class Complication(StrEnum):
     """A complication before or during the simulated deploy."""
 
     NONE = ""
@@ -46,7 +46,7 @@ class Twist(StrEnum):
     """An unrelated rollout, named `config`, failed on the first host and was aborted. That host is still drained."""
 
 
-class Cure(StrEnum):
+class Recovery(StrEnum):
     """A recovery action that the operator takes after the deploy."""
 
     ADVICE = "advice"
@@ -70,11 +70,11 @@ class Cure(StrEnum):
     LAST_OPTION = "last option"
 
 
-PLACES: Final = (Cure.COMMAND, Cure.SHOW, Cure.DOCTOR)
+FOLLOW_ADVICE: Final = (Recovery.COMMAND, Recovery.SHOW, Recovery.DOCTOR)
 """Recovery strategies that follow the advice of `serfmp rollout`, `rollout -show` or `doctor`."""
 
-CHOICES: Final = {Cure.FIRST_OPTION: slice(1), Cure.SECOND_OPTION: slice(2), Cure.LAST_OPTION: slice(None)}
-"""How each recovery strategy picks a suggested command: `suggestions[CHOICES[cure]][-1]`."""
+CHOICES: Final = {Recovery.FIRST_OPTION: slice(1), Recovery.SECOND_OPTION: slice(2), Recovery.LAST_OPTION: slice(None)}
+"""How each recovery strategy picks a suggested command: `suggestions[CHOICES[recovery]][-1]`."""
 
 
 class Fault(StrEnum):
@@ -118,8 +118,8 @@ class Setup:
     flags: str = "-service -drain"
     """The deploy command's flags: any of -service, -drain, -tag, -keep and -parallel."""
     release: Release = Release.WORKS
-    twist: Twist = Twist.NONE
-    cures: tuple[Cure, ...] = ()
+    complication: Complication = Complication.NONE
+    recoveries: tuple[Recovery, ...] = ()
     declares: bool = False
     """Whether hosts list their self-registering application in `expected_services`."""
 
@@ -130,6 +130,6 @@ class Setup:
 
     def __str__(self) -> str:
         """Return a description on one line."""
-        fleet, registers, *others, cures, declares = astuple(self)
+        fleet, registers, *others, recoveries, declares = astuple(self)
         kind = "declared" if declares else "registered" if registers else "configured"
-        return ", ".join(filter(None, [fleet, kind, *others, "+".join(cures)]))
+        return ", ".join(filter(None, [fleet, kind, *others, "+".join(recoveries)]))

@@ -8,7 +8,17 @@ from itertools import product
 from typing import Final, NamedTuple
 
 from serfmp.sim.explorer.history import History
-from serfmp.sim.explorer.setups import BALANCER, CHOICES, PLACES, Cure, Fault, Incident, Release, Setup, Twist
+from serfmp.sim.explorer.setups import (
+    BALANCER,
+    CHOICES,
+    FOLLOW_ADVICE,
+    Complication,
+    Fault,
+    Incident,
+    Recovery,
+    Release,
+    Setup,
+)
 
 
 class Suite(NamedTuple):
@@ -39,23 +49,23 @@ _BY_TAG: Final = "-tag -drain -keep"
 _BOTH: Final = (False, True)
 
 _ENDINGS: Final = (
-    *((release, Twist.NONE) for release in Release if release not in {Release.MISTYPED, Release.HANGS}),
-    (Release.WORKS, Twist.PAUSE),
-    (Release.WORKS, Twist.ABORT),
-    (Release.CRASHES_ON_A, Twist.PAUSE),
-    (Release.WORKS, Twist.STOPPED),
-    (Release.DOES_NOT_START, Twist.STOPPED),
+    *((release, Complication.NONE) for release in Release if release not in {Release.MISTYPED, Release.HANGS}),
+    (Release.WORKS, Complication.PAUSE),
+    (Release.WORKS, Complication.ABORT),
+    (Release.CRASHES_ON_A, Complication.PAUSE),
+    (Release.WORKS, Complication.STOPPED),
+    (Release.DOES_NOT_START, Complication.STOPPED),
 )
 
-_TYPOS: Final = ((Cure.TYPO,), (Cure.TYPO_BREAKS,), (Cure.TYPO_HANGS,))
+_TYPOS: Final = ((Recovery.TYPO,), (Recovery.TYPO_BREAKS,), (Recovery.TYPO_HANGS,))
 _FAILURES: Final = (Release.DOES_NOT_START, Release.MISTYPED, Release.HANGS, Release.SERVER_DOWN)
 
 _MISTAKES: Final = (
-    *product(_FAILURES, (Twist.NONE, Twist.FIRST), [()]),
-    *product(_FAILURES, [Twist.NONE], _TYPOS),
-    *product((Release.WORKS, Release.CRASHES_ON_A, Release.CRASHES_EVERYWHERE), [Twist.NONE], _TYPOS),
-    (Release.WORKS, Twist.PAUSE, (Cure.TYPO,)),
-    (Release.SERVER_DOWN, Twist.AGAIN, ()),
+    *product(_FAILURES, (Complication.NONE, Complication.FIRST), [()]),
+    *product(_FAILURES, [Complication.NONE], _TYPOS),
+    *product((Release.WORKS, Release.CRASHES_ON_A, Release.CRASHES_EVERYWHERE), [Complication.NONE], _TYPOS),
+    (Release.WORKS, Complication.PAUSE, (Recovery.TYPO,)),
+    (Release.SERVER_DOWN, Complication.AGAIN, ()),
 )
 """Failure scenarios, as (release behavior, complication, mistyped rollbacks)."""
 
@@ -63,63 +73,63 @@ SUITES: Final[Mapping[str, Suite]] = {
     # Each bad release with each remedy, and no other fault.
     "remedies": Suite(
         [
-            Setup(fleet, registers, flags, release, twist, cures)
-            for fleet, registers, flags, (release, twist), cures in product(
+            Setup(fleet, registers, flags, release, complication, recoveries)
+            for fleet, registers, flags, (release, complication), recoveries in product(
                 ("abl", "abcl"),
                 _BOTH,
                 (_KEEP, "-service -drain", "-service -keep", _BY_TAG, "-tag -drain"),
                 _ENDINGS,
-                ((Cure.ROLLBACK,), (Cure.ADVICE, Cure.ADVICE), (Cure.FIX,)),
+                ((Recovery.ROLLBACK,), (Recovery.ADVICE, Recovery.ADVICE), (Recovery.FIX,)),
             )
-            if twist is not Twist.STOPPED or "-service" in flags  # -tag selects that host on purpose
+            if complication is not Complication.STOPPED or "-service" in flags  # -tag selects that host on purpose
         ]
     ),
     # A remedy while a host is catching up with the bad release.
     "catch-up": Suite(
         [
-            Setup("abcl", registers, flags, release, Twist.LATE, (cure,))
-            for registers, flags, release, cure in product(
+            Setup("abcl", registers, flags, release, Complication.LATE, (recovery,))
+            for registers, flags, release, recovery in product(
                 _BOTH,
                 (_KEEP, _BY_TAG),
                 (Release.WORKS, Release.CRASHES_ON_A, Release.CRASHES_EVERYWHERE),
-                (Cure.ROLLBACK, Cure.FIX),
+                (Recovery.ROLLBACK, Recovery.FIX),
             )
         ]
     ),
     # A fault at each step of a remedy.
     "troubled": Suite(
         [
-            Setup("abl", False, _KEEP, cures=(Cure.ROLLBACK,)),
-            Setup("abl", False, _KEEP, cures=(Cure.FIX,)),
-            Setup("abl", True, _KEEP, cures=(Cure.ROLLBACK,)),
-            Setup("abl", True, _KEEP, Release.DOES_NOT_START, cures=(Cure.ADVICE,)),
-            Setup("abl", True, _BY_TAG, twist=Twist.ABORT, cures=(Cure.ADVICE,)),
-            Setup("abcl", True, _KEEP, Release.CRASHES_EVERYWHERE, cures=(Cure.ROLLBACK,)),
-            Setup("abcl", True, _KEEP, Release.CRASHES_ON_A, cures=(Cure.ROLLBACK,)),
-            Setup("abl", True, _BY_TAG, Release.CRASHES_ON_A, cures=(Cure.FIX,)),
+            Setup("abl", False, _KEEP, recoveries=(Recovery.ROLLBACK,)),
+            Setup("abl", False, _KEEP, recoveries=(Recovery.FIX,)),
+            Setup("abl", True, _KEEP, recoveries=(Recovery.ROLLBACK,)),
+            Setup("abl", True, _KEEP, Release.DOES_NOT_START, recoveries=(Recovery.ADVICE,)),
+            Setup("abl", True, _BY_TAG, complication=Complication.ABORT, recoveries=(Recovery.ADVICE,)),
+            Setup("abcl", True, _KEEP, Release.CRASHES_EVERYWHERE, recoveries=(Recovery.ROLLBACK,)),
+            Setup("abcl", True, _KEEP, Release.CRASHES_ON_A, recoveries=(Recovery.ROLLBACK,)),
+            Setup("abl", True, _BY_TAG, Release.CRASHES_ON_A, recoveries=(Recovery.FIX,)),
         ],
         (Fault.POWER_LOSS, Fault.AGENT_RESTART, Fault.CRASH, Fault.CRASH_EVERYWHERE, Fault.CTRL_C, Fault.RETIRE),
     ),
     # The operator mistypes a version or a handler hangs, and then the advice is followed blindly.
     "mistakes": Suite(
         [
-            Setup(fleet, False, flags, release, twist, (*before, place))
-            for fleet, flags, (release, twist, before), place in product(
-                ("al", "abl", "abcl"), (_KEEP, "-service -drain"), _MISTAKES, PLACES
+            Setup(fleet, False, flags, release, complication, (*before, place))
+            for fleet, flags, (release, complication, before), place in product(
+                ("al", "abl", "abcl"), (_KEEP, "-service -drain"), _MISTAKES, FOLLOW_ADVICE
             )
         ]
     ),
     # A host breaks at each step of that.
     "obstacles": Suite(
         [
-            Setup(fleet, flags=flags, release=release, cures=(*before, place))
+            Setup(fleet, flags=flags, release=release, recoveries=(*before, place))
             for (fleet, flags, release, before), place in product(
                 (
                     ("abl", _KEEP, Release.DOES_NOT_START, ()),
-                    ("abl", _KEEP, Release.WORKS, (Cure.TYPO,)),
-                    ("abcl", "-service -drain", Release.WORKS, (Cure.ROLLBACK,)),
+                    ("abl", _KEEP, Release.WORKS, (Recovery.TYPO,)),
+                    ("abcl", "-service -drain", Release.WORKS, (Recovery.ROLLBACK,)),
                 ),
-                PLACES,
+                FOLLOW_ADVICE,
             )
         ],
         (Fault.FAILING_HANDLER, Fault.HANGING_HANDLER, Fault.FAILING_CHECK, Fault.AGENT_RESTART, Fault.POWER_LOSS),
@@ -127,12 +137,15 @@ SUITES: Final[Mapping[str, Suite]] = {
     # The operator takes the other options that a command offers, such as -resume, -replace and -force.
     "options": Suite(
         [
-            Setup(fleet, False, flags, release, twist, (before, choice))
-            for fleet, flags, (release, twist), before, choice in product(
+            Setup(fleet, False, flags, release, complication, (before, choice))
+            for fleet, flags, (release, complication), before, choice in product(
                 ("abl", "abcl"),
                 (_KEEP, "-service -drain"),
-                (*product(_FAILURES, [Twist.NONE]), *product([Release.WORKS], (Twist.PAUSE, Twist.PATCH))),
-                (Cure.NEXT, Cure.ROLLBACK),
+                (
+                    *product(_FAILURES, [Complication.NONE]),
+                    *product([Release.WORKS], (Complication.PAUSE, Complication.PATCH)),
+                ),
+                (Recovery.NEXT, Recovery.ROLLBACK),
                 CHOICES,
             )
         ]
@@ -140,8 +153,8 @@ SUITES: Final[Mapping[str, Suite]] = {
     # A host breaks at each step of that.
     "refusals": Suite(
         [
-            Setup("abl", flags=_KEEP, cures=(Cure.NEXT, Cure.FIRST_OPTION)),
-            Setup("abl", flags=_KEEP, cures=(Cure.ROLLBACK, Cure.LAST_OPTION)),
+            Setup("abl", flags=_KEEP, recoveries=(Recovery.NEXT, Recovery.FIRST_OPTION)),
+            Setup("abl", flags=_KEEP, recoveries=(Recovery.ROLLBACK, Recovery.LAST_OPTION)),
         ],
         (Fault.FAILING_HANDLER, Fault.HANGING_HANDLER, Fault.FAILING_CHECK, Fault.FIREWALL),
     ),
@@ -153,7 +166,7 @@ SUITES: Final[Mapping[str, Suite]] = {
                 for fleet, registers, flags in product(("ab", "abl", "abc"), _BOTH, ("-service -drain", "-service"))
             ),
             Setup("abc", flags="-service -drain -parallel"),
-            Setup(twist=Twist.UNDRAINED),
+            Setup(complication=Complication.UNDRAINED),
         ],
         (*_REMOTE_FAULTS, *_HOST_FAULTS, *_COMMAND_FAULTS),
     ),

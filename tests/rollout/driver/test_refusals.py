@@ -4,11 +4,11 @@ import pytest
 
 from serfmp.rollout.driver import procedures
 from serfmp.rollout.driver.refusals import DETECTION
-from serfmp.sim.rollout_hosts import SimulatedTagged
+from serfmp.sim.rollout_hosts import SimulatedOrchestrationAgent
 from tests.rollout.world import KEEP, Operator, plan_for, states
 
 
-class Firewalled(SimulatedTagged):
+class Firewalled(SimulatedOrchestrationAgent):
     """It looks failed for two seconds of every ten, from the second `offset`."""
 
     offset = 0
