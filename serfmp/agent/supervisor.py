@@ -46,7 +46,7 @@ from serfmp.process.loop import Loop
 from serfmp.process.resources import describe_shortage, descriptor_warning
 from serfmp.system.children import KILL, become_subreaper
 from serfmp.system.paths import describe_pod_volumes
-from serfmp.system.signals import Intent, Receiver
+from serfmp.system.signals import Receiver, SignalAction
 from serfmp.wire.address import to_text
 from serfmp.wire.networks import Networks
 
@@ -419,24 +419,24 @@ class Supervisor:
 
     # --- signals ------------------------------------------------------------------------------------------------------
 
-    def _on_signal(self, request: Intent) -> None:
+    def _on_signal(self, request: SignalAction) -> None:
         match request:
-            case Intent.COLLECT:
+            case SignalAction.COLLECT:
                 self.processes.reap()
-            case Intent.METRICS:
+            case SignalAction.METRICS:
                 self.processes.ask("rpc", DumpMetrics(), lambda text, _error: self._errors.raw(text or ""))
-            case Intent.RELOAD if not self._is_running and not self.processes.is_stopping:
+            case SignalAction.RELOAD if not self._is_running and not self.processes.is_stopping:
                 self._reload_after_start = True
-            case Intent.RELOAD if not self.is_ending:
+            case SignalAction.RELOAD if not self.is_ending:
                 self._on_hangup()
-            case Intent.LEAVE | Intent.STOP | Intent.RELOAD:
+            case SignalAction.LEAVE | SignalAction.STOP | SignalAction.RELOAD:
                 self._on_stop_signal(request)
 
     def _on_hangup(self) -> None:
         self.processes.send(frames.Reopen())
         self._reload.request("Caught signal: hangup")
 
-    def _on_stop_signal(self, request: Intent) -> None:
+    def _on_stop_signal(self, request: SignalAction) -> None:
         now = time.monotonic()
         if self.processes.is_stopping or now - self._signaled_at < REPEATED_SIGNAL:
             return
@@ -444,10 +444,10 @@ class Supervisor:
         if self._is_leaving:
             self.stop(1)
             return
-        is_interrupt = request is Intent.LEAVE
+        is_interrupt = request is SignalAction.LEAVE
         self.terminal.output(f"Caught signal: {'interrupt' if is_interrupt else 'terminated'}")
         leaves = not self.config.skip_leave_on_interrupt if is_interrupt else self.config.leave_on_terminate
-        if request is Intent.STOP and self.service.restarts_on_terminate:
+        if request is SignalAction.STOP and self.service.restarts_on_terminate:
             self.log("INFO", "stopping for a restart without leaving the cluster")
             self.stop(EXIT_RESTART, may_return=True)
         elif leaves:

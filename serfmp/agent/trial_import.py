@@ -12,7 +12,7 @@ import msgspec
 
 from serfmp.model.run_policy import NO_LIMITS, Limits
 from serfmp.system.children import interpreter_command
-from serfmp.system.commands import require_places
+from serfmp.system.commands import require_directory_and_program
 from serfmp.system.scripts import Spawner, open_channel
 from serfmp.wire.host_protocol import VERSION
 
@@ -134,7 +134,7 @@ class TrialImport:
 
     def _spawn(self, command: list[str], environment: Mapping[bytes, bytes]) -> socket.socket:
         limits, directory = self.surroundings.limits, self.surroundings.directory
-        require_places(command, environment.get(b"PATH", b""), directory)
+        require_directory_and_program(command, environment.get(b"PATH", b""), directory)
         with closing(Spawner()) as spawner, Path(os.devnull).open("wb") as null, ExitStack() as on_error:
             ours, theirs = open_channel()
             on_error.enter_context(ours)

@@ -136,7 +136,7 @@ def _is_ping_denied() -> bool:
         return False
 
     with suppress(UserError):
-        return bool(unit.call_as(unit.find_lesser_user(), try_socket))
+        return bool(unit.call_as(unit.find_unprivileged_user(), try_socket))
     return False
 
 

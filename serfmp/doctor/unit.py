@@ -106,7 +106,7 @@ def find_user_for_commands(paths: Sequence[str]) -> str:
     is_of_unit = any(
         one.is_relative_to(directory) or one.is_relative_to(unit.CONFIGURATION_DIRECTORY) for one in places
     )
-    return unit.find_lesser_user() if is_of_unit else ""
+    return unit.find_unprivileged_user() if is_of_unit else ""
 
 
 def find_user_for_imports(paths: Sequence[str], config: AgentConfig) -> str:
@@ -116,7 +116,7 @@ def find_user_for_imports(paths: Sequence[str], config: AgentConfig) -> str:
     Ansible validate files before installing them. Stay root only if that user cannot read the handler modules, and only
     root can modify them.
     """
-    user = unit.find_lesser_user()
+    user = unit.find_unprivileged_user()
     if not user or find_user_for_commands(paths):
         return user
     modules = [entry.module for entry in parse_modules(config.python_handlers)]
@@ -223,7 +223,7 @@ def diagnose_rights(config: AgentConfig) -> Iterator[Finding]:
     This check runs only as root. Root can read everything, so merely loading the configuration would not reveal
     permission problems.
     """
-    if not (user := unit.find_lesser_user()):
+    if not (user := unit.find_unprivileged_user()):
         return
     named = [config.keyring_file, config.tags_file, config.rpc_tls_cert, config.rpc_tls_key, config.rpc_tls_ca]
     named += [config.rpc_auth_file, config.read_token_file, config.register_token_file]

@@ -39,7 +39,7 @@ from serfmp.process.resources import EXIT_SHORTAGE, TRIM_PERIOD, HeapTrimmer, ca
 from serfmp.system.children import close_all_except, end_with, renumbered
 from serfmp.system.host import CAN_TRIM_HEAP, add_nice, own_cpu_time
 from serfmp.system.orphans import end_orphans
-from serfmp.system.signals import leave_to_supervisor
+from serfmp.system.signals import ignore_supervisor_signals
 from serfmp.system.title import set_title
 
 if TYPE_CHECKING:
@@ -296,7 +296,7 @@ def _run(control_descriptor: int) -> int:
     close_all_except({0, 1, 2, control.fileno(), *start.descriptors.values()})
     faulthandler.enable(2)
     parent = os.getppid()
-    leave_to_supervisor()
+    ignore_supervisor_signals()
     end_with(parent, (lambda: end_orphans((), os.getpid())) if start.runs_scripts else None)
     # Exclude what has been imported from garbage collection.
     gc.freeze()

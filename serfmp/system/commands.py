@@ -50,12 +50,12 @@ __all__ = [
     "find_program",
     "find_syntax_fault",
     "own_environment",
-    "require_places",
+    "require_directory_and_program",
     "variable_name",
 ]
 
 
-def require_places(command: str | Sequence[str], path: bytes, directory: str) -> None:
+def require_directory_and_program(command: str | Sequence[str], path: bytes, directory: str) -> None:
     """Raise OSError, with the offending path, if a command's working directory or program is unusable.
 
     The program is checked only if `command` is a list rather than a shell string. May block. Does nothing on Windows,

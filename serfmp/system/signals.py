@@ -17,7 +17,7 @@ if sys.platform == "win32":
 from collections.abc import Callable
 
 
-class Intent(Enum):
+class SignalAction(Enum):
     """The action that a signal requests. By default, `LEAVE` leaves the cluster gracefully, while `STOP` just exits.
 
     The configuration can make either behave like the other.
@@ -31,19 +31,24 @@ class Intent(Enum):
     """A child has exited."""
 
 
-_REQUESTS: Final[dict[int, Intent | None]] = {signal.SIGINT: Intent.LEAVE, signal.SIGTERM: Intent.STOP}
+_REQUESTS: Final[dict[int, SignalAction | None]] = {
+    signal.SIGINT: SignalAction.LEAVE,
+    signal.SIGTERM: SignalAction.STOP,
+}
 if sys.platform == "win32":
-    _REQUESTS[signal.SIGBREAK] = Intent.LEAVE
+    _REQUESTS[signal.SIGBREAK] = SignalAction.LEAVE
 else:
     # SIGUSR2 and SIGALRM do nothing, as in Serf. Without a handler they would end the agent.
-    _REQUESTS.update({signal.SIGHUP: Intent.RELOAD, signal.SIGUSR1: Intent.METRICS, signal.SIGCHLD: Intent.COLLECT})
+    _REQUESTS.update(
+        {signal.SIGHUP: SignalAction.RELOAD, signal.SIGUSR1: SignalAction.METRICS, signal.SIGCHLD: SignalAction.COLLECT}
+    )
     _REQUESTS.update({signal.SIGUSR2: None, signal.SIGALRM: None})
 
 
 class Receiver:
     """A descriptor that is readable when signals have arrived. A process can have only one."""
 
-    def __init__(self, on_request: Callable[[Intent], None]) -> None:
+    def __init__(self, on_request: Callable[[SignalAction], None]) -> None:
         self._on_request = on_request
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
@@ -76,21 +81,21 @@ def note_endings() -> list[int]:
     """Record termination signals instead of exiting. Return the list to which their numbers are appended."""
     arrived: list[int] = []
     for number, request in _REQUESTS.items():
-        if request in {Intent.LEAVE, Intent.STOP, Intent.RELOAD}:  # SIGHUP: the terminal was closed
+        if request in {SignalAction.LEAVE, SignalAction.STOP, SignalAction.RELOAD}:  # SIGHUP: the terminal was closed
             signal.signal(number, lambda received, _frame: arrived.append(received))
     if sys.platform == "win32":
         treat_close_as_break()
     return arrived
 
 
-def leave_to_supervisor() -> None:
+def ignore_supervisor_signals() -> None:
     """Make a child process ignore the signals meant for the supervisor, such as SIGINT, and clear its signal mask.
 
     Terminals and `systemctl kill` send these signals to all of the agent's processes.
     """
     signal.set_wakeup_fd(-1)
     for number, request in _REQUESTS.items():
-        signal.signal(number, signal.SIG_DFL if request is Intent.COLLECT else _ignore)
+        signal.signal(number, signal.SIG_DFL if request is SignalAction.COLLECT else _ignore)
         if sys.platform != "win32":
             signal.siginterrupt(number, False)
     if sys.platform != "win32":

@@ -106,7 +106,7 @@ def is_its_user(uid: int) -> bool:
         return False
 
 
-def find_lesser_user() -> str:
+def find_unprivileged_user() -> str:
     """Return the systemd unit's user if this process is root and that user is not. Otherwise return ""."""
     user = read_property("User") if files.own_user() == 0 else ""
     return "" if user in {"0", "root"} else user

@@ -15,7 +15,14 @@ import pytest
 
 from serfmp.process.loop import Loop
 from serfmp.system import scripts
-from serfmp.system.commands import IS_SH, command_words, find_expansions, find_program, own_environment, require_places
+from serfmp.system.commands import (
+    IS_SH,
+    command_words,
+    find_expansions,
+    find_program,
+    own_environment,
+    require_directory_and_program,
+)
 from serfmp.system.script_types import KILLED
 
 PYTHON = [sys.executable, "-I", "-S", "-c"]
@@ -121,7 +128,7 @@ def test_no_output_is_lost_before_the_exit(commands):
 @pytest.mark.integration
 def test_a_missing_program_or_directory_is_an_error(commands, tmp_path):
     def start(command, directory=""):
-        require_places(command, b"", directory)
+        require_directory_and_program(command, b"", directory)
         commands.start(command, directory=directory)
 
     with pytest.raises(FileNotFoundError, match="serfmp-is-no-program"):

@@ -57,7 +57,8 @@ receive()()
 
 
 def test_a_child_ignores_the_signals_of_its_supervisor():
-    assert output("read = receive(); signals.leave_to_supervisor(); raise_all(); read(); print('alive')") == ["alive"]
+    script = "read = receive(); signals.ignore_supervisor_signals(); raise_all(); read(); print('alive')"
+    assert output(script) == ["alive"]
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="only Windows has this event")

@@ -34,7 +34,7 @@ from serfmp.process.background import BackgroundThread
 from serfmp.process.child import Child
 from serfmp.process.loop import Loop, Timer
 from serfmp.process.resources import describe_shortage
-from serfmp.system.commands import IS_SH, SHELL, own_environment, require_places
+from serfmp.system.commands import IS_SH, SHELL, own_environment, require_directory_and_program
 from serfmp.system.script_types import OUTPUT_WAIT, SHORTAGES
 from serfmp.system.scripts import Input, Output, Spawner, own_nice
 
@@ -153,7 +153,7 @@ class ScriptExecutor:
         def examine() -> Result:
             try:
                 if result.code != _SYNTAX_ERROR:  # many programs have this code, too
-                    require_places(spec.command, path, spec.run.directory)
+                    require_directory_and_program(spec.command, path, spec.run.directory)
             except OSError as error:
                 return Result(error=str(start_error(error)), seconds=result.seconds)
             return replace(result, explanation=explain_file(spec))

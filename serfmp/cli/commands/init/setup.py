@@ -142,7 +142,7 @@ def _set_up_anew(request: Request, undo: ExitStack, note: Callable[[str], None])
 
     config = read_configuration(site, {**values, "encrypt_key": format_key(keys[0])}).changed({"keys": keys})
     _check_start(site, config)
-    seeds, own_seeds = preview_join(config, unit.find_lesser_user() if site.is_unit else "")
+    seeds, own_seeds = preview_join(config, unit.find_unprivileged_user() if site.is_unit else "")
     if config.bind_host in ANY_HOSTS and not config.advertise_host:
         address = choose_advertised(seeds, note)
         if address:
