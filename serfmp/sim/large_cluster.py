@@ -101,7 +101,7 @@ def formed_journal(nodes: Collection[SavedNode], own: str) -> Recovered:
         member=rows,
         has_joined=True,
         has_met_peer=True,
-        plain={"values_sync_state": SyncState.SURE.value},
+        plain={"values_sync_state": SyncState.SYNCED.value},
     )
 
 

@@ -27,7 +27,7 @@ _version: Final = integer(1, 2**63 - 1)
 class SyncState(IntEnum):
     """Whether the sender of a message has synced its key-value store with a peer."""
 
-    SURE = 0
+    SYNCED = 0
     OLD = 1
     """The sender's key-value store was once complete, but has not been synced since the sender started."""
     PARTIAL = 2
@@ -43,7 +43,7 @@ class ValuesDigest(msgspec.Struct, frozen=True):
     sender: str
     total: int
     entries: tuple[Write, ...] = ()
-    sync_state: SyncState = SyncState.SURE
+    sync_state: SyncState = SyncState.SYNCED
 
 
 class ValuesHave(msgspec.Struct, frozen=True):
@@ -53,7 +53,7 @@ class ValuesHave(msgspec.Struct, frozen=True):
     hashes: bytes
     is_reply: bool
     """Whether this replies to another `ValuesHave`. A reply gets no `ValuesHave` in return."""
-    sync_state: SyncState = SyncState.SURE
+    sync_state: SyncState = SyncState.SYNCED
 
     def split(self) -> set[bytes]:
         """Return the individual hashes."""

@@ -91,7 +91,7 @@ class ValueExchange:
         self._source = Source(context, peers)
         self._transfers: set[str] = set()
         """The peers to which entries are being sent."""
-        self.sync_state = SyncState.SURE
+        self.sync_state = SyncState.SYNCED
         """The sync state that this node reports in its `ValuesDigest` and `ValuesHave` messages."""
         Ticker(context, DIGEST_PERIOD, lambda: self.send_digest(peers.choose(1)))
 
@@ -179,7 +179,7 @@ class ValueExchange:
         self.send_have(difference.peer, is_reply=difference.is_reply)
 
     def _is_downloading(self) -> bool:
-        return self.sync_state is not SyncState.SURE and self._source.may_be_sending
+        return self.sync_state is not SyncState.SYNCED and self._source.may_be_sending
 
     def send_have(self, peer: str, *, is_reply: bool = False, extra: bytes = b"") -> None:
         """Send a peer the hashes of all local entries, to request any missing entries.

@@ -26,9 +26,9 @@ from serfmp.services.detector.doubt_tracker import DoubtTracker
 from serfmp.services.detector.part import ServicesPart
 from serfmp.values import messages as wire
 from serfmp.values.detector.anomalies import Anomalies
-from serfmp.values.detector.comparison import Comparison
 from serfmp.values.detector.confirmations import Confirmations
 from serfmp.values.detector.exchange import ValueExchange
+from serfmp.values.detector.initial_sync import InitialSync
 from serfmp.values.detector.peers import ValuePeers
 from serfmp.values.detector.writes import VALUES_FILE, ValueWrites, is_partial_file, read_values_file
 from serfmp.values.value_map import ValueMap, read_entry
@@ -65,7 +65,7 @@ class RetainedValues(DetectorPart):
         )
         if saved.values_sync_state is not None:
             sync_state = wire.SyncState(saved.values_sync_state)
-        self._comparison = Comparison(context, self.map, self._peers, self._exchange, self._doubts, sync_state)
+        self._initial_sync = InitialSync(context, self.map, self._peers, self._exchange, self._doubts, sync_state)
         self._members = core.members
         self._confirmations = Confirmations(
             context, self.map, self._peers, self._writes, self._find_unseen, self._is_sure
@@ -97,11 +97,11 @@ class RetainedValues(DetectorPart):
     @property
     def doubt(self) -> ValuesDoubt:
         """Whether the local key-value store may be missing entries, and why."""
-        return self._comparison.doubt
+        return self._initial_sync.doubt
 
     def end_batch(self) -> None:
         """Update the sync state after processing membership changes and messages."""
-        self._comparison.judge()
+        self._initial_sync.judge()
         self._writes.note_partial(is_partial=self.doubt.is_partial)
 
     def _note_handled(self, id: RequestId, request: HandledValuesRequest) -> None:
@@ -160,13 +160,13 @@ class RetainedValues(DetectorPart):
         match message:
             case wire.ValuesDigest():
                 self._exchange.receive_digest(message)
-                self._comparison.note_digest(message)
+                self._initial_sync.note_digest(message)
             case wire.ValuesHave():
                 self._exchange.receive_have(message)
-                self._comparison.note_have(message)
+                self._initial_sync.note_have(message)
             case wire.ValuesEntries():
                 self._merge(message.entries, message.sender)
-                self._comparison.note_entries(message.entries)
+                self._initial_sync.note_entries(message.entries)
             case wire.ValuesStatusRequest():
                 self._confirmations.receive_status_request(message)
             case wire.ValuesConfirm() | wire.ValuesStatus():

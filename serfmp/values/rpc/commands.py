@@ -87,14 +87,14 @@ class ValueCommands(CommandGroup):
             entry = self._replica.values.get(key)
             return [] if entry is None or entry.value is None else [entry]
 
-        self._answer_when_sure(client, request, read, is_list=False)
+        self._answer_when_synced(client, request, read, is_list=False)
 
     def _do_value_list(self, client: Connection, request: ClientRequest, body: rpc.ListValues) -> None:
-        self._answer_when_sure(
+        self._answer_when_synced(
             client, request, lambda: _list(self._replica.values, body["Prefix"], deleted=body["Deleted"]), is_list=True
         )
 
-    def _answer_when_sure(
+    def _answer_when_synced(
         self, client: Connection, request: ClientRequest, read: Callable[[], list[ValueEntry]], *, is_list: bool
     ) -> None:
         """Reply with the result of `read`, first waiting for the key-value store to sync if necessary.

@@ -108,7 +108,7 @@ def test_tombstones_are_sent_first_because_they_make_room():
     cluster.run(3)
     effects = []
     cluster.perform = lambda _host, effect: effects.append(effect)
-    cluster.forge(host, User(encode_values(ValuesHave(other.name, b"", False, SyncState.SURE))))
+    cluster.forge(host, User(encode_values(ValuesHave(other.name, b"", False, SyncState.SYNCED))))
     (stream,) = [effect for effect in effects if isinstance(effect, OpenStream)]
     message = decode_values(decode_stream_message(stream.request).payload)
     assert [write[0] for write in message.entries] == ["b", "a", "c"]

@@ -1,10 +1,10 @@
-"""Decides whether the local key-value store has synced (*compared*) with a peer, and publishes a `ValuesDoubt`.
+"""Decides whether the local key-value store has synced with a peer, and publishes a `ValuesDoubt`.
 
 The store is synced once it holds everything that a peer had at some moment: either their checksums match, or every
 entry that the peer listed has arrived. It then counts as synced until the agent stops, even in a partition.
 
 Matching a peer that started empty and is itself unsynced proves nothing: two new nodes would agree that there are no
-values. But a new cluster has only such peers, so matching all of them, or `WITNESSES` of them, is enough.
+values. But a new cluster has only such peers, so matching all of them, or `NEW_CLUSTER_PEERS` of them, is enough.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ UNKNOWN_HASH: Final = (1).to_bytes(8, "big")
 Adding it to a `ValuesHave` forces the peer to reply with its list of hashes, even if both stores are identical.
 """
 
-WITNESSES: Final = 16
-"""Number of never-synced peers needed to conclude, after `WITNESS_TIME`, that a large cluster is new."""
+NEW_CLUSTER_PEERS: Final = 16
+"""Number of never-synced peers needed to conclude, after `NEW_CLUSTER_WAIT`, that a large cluster is new."""
 
-WITNESS_TIME: Final = 10.0
+NEW_CLUSTER_WAIT: Final = 10.0
 """Seconds to search for a peer with a complete key-value store before assuming that a large cluster is new."""
 
 
-class Comparison:
+class InitialSync:
     """Tracks whether the local key-value store has synced with a peer. Call `judge` after processing input."""
 
     def __init__(
@@ -59,16 +59,16 @@ class Comparison:
         self._peers = peers
         self._exchange = exchange
         self._doubts = doubts
-        self._has_compared = sync_state is SyncState.SURE
+        self._has_synced = sync_state is SyncState.SYNCED
         self._is_partial = sync_state is SyncState.PARTIAL
         self._awaited: set[bytes] = set()
         """Hashes of the entries that must still arrive to complete the initial sync."""
-        self._witnesses: set[str] = set()
+        self._unsynced_peers: set[str] = set()
         """Peers that have never synced either, and have no new entries to offer.
 
         If the agent finds only such peers, it assumes that the cluster is new.
         """
-        self._believe_at = math.inf
+        self._assume_new_at = math.inf
         self._probe_at = math.inf
         self._timer = NO_TIMER
         self.doubt = ValuesDoubt()
@@ -82,15 +82,15 @@ class Comparison:
 
         Once synced, reply to unsynced peers with the local checksum.
         """
-        if not self._has_compared and digest.total == self._values.total:
+        if not self._has_synced and digest.total == self._values.total:
             self._note_equal(digest.sender, digest.sync_state)
             self.judge()
-        if self._has_compared and digest.sync_state is not SyncState.SURE:
+        if self._has_synced and digest.sync_state is not SyncState.SYNCED:
             self._exchange.send_digest([digest.sender])
 
     def note_have(self, have: ValuesHave) -> None:
         """Compare a peer's entry hashes with the local store, to find which entries the initial sync still needs."""
-        if self._has_compared:
+        if self._has_synced:
             return
         lacking = have.split() - {UNKNOWN_HASH, *(entry.digest for entry in self._values.entries.values())}
         if not lacking:
@@ -102,32 +102,32 @@ class Comparison:
         """Count received entries toward completing the initial sync, even if they were outdated or rejected."""
         if self._awaited:
             self._awaited -= {hash_write(write) for write in writes if write[0].isascii()}
-            self._has_compared |= not self._awaited
+            self._has_synced |= not self._awaited
 
     def _note_equal(self, peer: str, sync_state: SyncState) -> None:
         if sync_state is not SyncState.PARTIAL:
-            self._has_compared = True
-        elif len(self._witnesses) < WITNESSES:
-            self._witnesses.add(peer)
-            self._believe_at = min(self._believe_at, self._context.now + WITNESS_TIME)
+            self._has_synced = True
+        elif len(self._unsynced_peers) < NEW_CLUSTER_PEERS:
+            self._unsynced_peers.add(peer)
+            self._assume_new_at = min(self._assume_new_at, self._context.now + NEW_CLUSTER_WAIT)
 
     def _is_new_cluster(self) -> bool:
         peers = self._peers
-        if not self._witnesses or not self._doubts.completeness.knows_members:
+        if not self._unsynced_peers or not self._doubts.completeness.knows_members:
             return False
-        if len(self._witnesses) >= WITNESSES and self._context.now >= self._believe_at:
+        if len(self._unsynced_peers) >= NEW_CLUSTER_PEERS and self._context.now >= self._assume_new_at:
             return True
-        return bool(peers.names) and not peers.failed and self._witnesses.issuperset(peers.names)
+        return bool(peers.names) and not peers.failed and self._unsynced_peers.issuperset(peers.names)
 
     # --- the verdict --------------------------------------------------------------------------------------------------
 
     def judge(self) -> None:
         """Update and publish the store's sync state, and keep contacting peers until it is synced."""
-        if self._has_compared and self._exchange.sync_state is SyncState.SURE:
+        if self._has_synced and self._exchange.sync_state is SyncState.SYNCED:
             return
         context = self._context
-        self._has_compared = self._has_compared or self._is_new_cluster()
-        reason = "" if self._has_compared else self._find_reason()
+        self._has_synced = self._has_synced or self._is_new_cluster()
+        reason = "" if self._has_synced else self._find_reason()
         if not reason:
             self._is_partial = not self._values.entries
         # The first host of a new cluster lists what was written to it.
@@ -137,15 +137,15 @@ class Comparison:
             self.doubt = doubt
             context.effects.append(RowChanged(VALUES_DOUBT_TABLE, "", doubt))
             context.gauge("serfmp.values.doubt", int(bool(reason)))
-        sync_state = SyncState.SURE if self._has_compared else SyncState.PARTIAL if self._is_partial else SyncState.OLD
+        sync_state = SyncState.SYNCED if self._has_synced else SyncState.PARTIAL if self._is_partial else SyncState.OLD
         if sync_state is not self._exchange.sync_state:
             self._exchange.sync_state = sync_state
             self._save()
-        if self._has_compared:
-            self._awaited, self._witnesses = set(), set()
+        if self._has_synced:
+            self._awaited, self._unsynced_peers = set(), set()
         elif self._peers.names and self._timer.callback is None:
             self._probe_at = min(self._probe_at, context.now + PROBE_INTERVAL)
-            self._timer = context.after(context.profile.gossip_interval, self._look_for_evidence)
+            self._timer = context.after(context.profile.gossip_interval, self._contact_peers)
 
     def _save(self) -> None:
         self._context.changes["values_sync_state"] = self._exchange.sync_state.value
@@ -158,13 +158,13 @@ class Comparison:
             failed_peers=len(self._peers.failed),
         )
 
-    def _look_for_evidence(self) -> None:
+    def _contact_peers(self) -> None:
         context, peers = self._context, self._peers
-        if self._has_compared:
+        if self._has_synced:
             return
         self._exchange.send_digest(peers.choose(context.profile.gossip_nodes))
         if context.now >= self._probe_at:
             self._probe_at = context.now + PROBE_INTERVAL
-            if others := [name for name in peers.names if name not in self._witnesses]:
+            if others := [name for name in peers.names if name not in self._unsynced_peers]:
                 self._exchange.send_have(context.rng.choice(others), extra=UNKNOWN_HASH)
         self.judge()

@@ -6,7 +6,7 @@ from serfmp.detector.effects import SendPacket
 from serfmp.model.doubt import NEW_TIME, VALUES_DOUBT_TABLE, ValuesDoubt
 from serfmp.model.requests import SetValueRequest
 from serfmp.sim.cluster import Cluster
-from serfmp.values.detector.comparison import WITNESS_TIME, WITNESSES
+from serfmp.values.detector.initial_sync import NEW_CLUSTER_PEERS, NEW_CLUSTER_WAIT
 from tests.values.detector.test_retained import NOBODY, ask, start, values
 
 
@@ -62,7 +62,7 @@ def test_two_new_nodes_that_meet_each_other_first_do_not_agree_that_there_are_no
     assert values(one) == {}, "the entry has not arrived"
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(2, 1), (5, 2), (2 * WITNESSES, WITNESS_TIME + 3)])
+@pytest.mark.parametrize(("count", "seconds"), [(2, 1), (5, 2), (2 * NEW_CLUSTER_PEERS, NEW_CLUSTER_WAIT + 3)])
 def test_a_new_cluster_becomes_sure_and_then_stops_asking(count, seconds):
     cluster = Cluster(1, orchestration=True)
     hosts = cluster.add_joined(count)
