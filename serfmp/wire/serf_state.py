@@ -176,9 +176,9 @@ def read_push_pull_state(data: bytes | memoryview) -> Generator[int, None, PushP
     ltime, event_ltime, query_ltime = map(_read_time, map(fields.get, (b"LTime", b"EventLTime", b"QueryLTime")))
     known = _read_known_events(fields[b"KnownEvents"], event_ltime) if b"KnownEvents" in fields else None
     lacks = read_value(fields[b"LacksEvents"][:1]) is not False if b"LacksEvents" in fields else None
-    left, events = tuple(left_members), tuple(slots)
+    left, recent = tuple(left_members), tuple(slots)
     return PushPullState(
-        ltime, status_ltimes, left, event_ltime, events, query_ltime, tuple(failed), seeds, known, lacks
+        ltime, status_ltimes, left, event_ltime, recent, query_ltime, tuple(failed), seeds, known, lacks
     )
 
 
