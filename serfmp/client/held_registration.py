@@ -16,7 +16,7 @@ from serfmp.client import calls
 from serfmp.client.calls import Call, CommandCall
 from serfmp.client.errors import AgentError, ClientError, ErrorKind
 from serfmp.client.forks import FORKS
-from serfmp.client.link import UNREACHABLE_ERRORS, Connect, Link, LinkClient
+from serfmp.client.link import AWAY, Connect, Link, LinkClient
 from serfmp.model import rpc_commands as rpc
 
 TURN_POLL_S: Final = 0.5
@@ -92,7 +92,7 @@ class RegistrationLink(Link):
             return False
         try:
             self._heartbeats.do(calls.heartbeat(check or self.id, state, output))
-        except UNREACHABLE_ERRORS as error:
+        except AWAY as error:
             if isinstance(error.__cause__, AgentError):  # such as a refused token
                 raise error.__cause__ from None
             return False

@@ -40,7 +40,7 @@ CATCH_UP_S: Final = 0.5
 
 NO_CONNECTION: Final = "not connected to the agent"
 
-UNREACHABLE_ERRORS: Final = (ConnectError, ConnectionLostError, DeadlineError)
+AWAY: Final = (ConnectError, ConnectionLostError, DeadlineError)
 """Errors that mean that the agent is unreachable, as opposed to rejecting the client."""
 
 _log: Final = logging.getLogger("serfmp.client")
@@ -141,7 +141,7 @@ class Link(ABC):
                 self.waiters.wait(lambda: not self._is_agent_starting(), self.start_wait_s)
             if self.is_closed:
                 raise ConnectionLostError("client closed")
-            if (error := self.error) is not None and not (self.is_lazy and isinstance(error, UNREACHABLE_ERRORS)):
+            if (error := self.error) is not None and not (self.is_lazy and isinstance(error, AWAY)):
                 raise error
             self._is_started = True
         except BaseException:

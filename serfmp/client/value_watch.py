@@ -15,7 +15,7 @@ from serfmp.client import calls
 from serfmp.client.base_client import BaseClient
 from serfmp.client.base_watch import BaseWatch, BlockingWatch
 from serfmp.client.errors import ClientError, ConnectionLostError, UnsureError
-from serfmp.client.link import CATCH_UP_S, UNREACHABLE_ERRORS, Connect
+from serfmp.client.link import AWAY, CATCH_UP_S, Connect
 from serfmp.client.value_link import ValueLink
 from serfmp.client.value_results import ValueEntry
 from serfmp.client.waiting import deadline_after
@@ -82,7 +82,7 @@ class BaseValueWatch(BaseWatch[QueueLink]):
         """Why updates may be delayed; None while the watch is current."""
         link = self._link
         link.resume_after_fork()
-        if isinstance(error := link.error, UNREACHABLE_ERRORS) and not isinstance(error, ConnectionLostError):
+        if isinstance(error := link.error, AWAY) and not isinstance(error, ConnectionLostError):
             return ConnectionLostError(str(error))
         return error or (UnsureError(link.doubt) if link.unconfirmed else None)
 
@@ -135,7 +135,7 @@ class BaseValueWatch(BaseWatch[QueueLink]):
             return True
         if is_closed:
             raise ConnectionLostError("client closed")
-        if error is not None and not (isinstance(error, UNREACHABLE_ERRORS) and self._client.may_reconnect):
+        if error is not None and not (isinstance(error, AWAY) and self._client.may_reconnect):
             raise (self.error or error).with_traceback(None)
         return False
 
