@@ -26,19 +26,18 @@ would wait in the client's connection, and their delay would only show how long 
 SINGLE_RATE: Final = 14
 """Events a second that are rare enough to be sent at once. They meet all phases of the gossip interval."""
 
+CPU_ROUNDS: Final = 15
+"""One round varies by about 10 %, which is the margin of the limit."""
+
 
 def measure(bench: Bench) -> None:
     """Send events at rising rates through a new pair of agents of each kind."""
     table, seconds = bench.table(), bench.choose(4.0, short=0.5)
+    for kind in bench.turns(bench.choose(CPU_ROUNDS, short=1)):
+        label = "100 a second: CPU time of both agents for one, ms"
+        table.add(label, kind, 1000 * cpu_per_event(bench, kind, seconds), at_most=4.9, times=SERF)
     for kind in bench.turns():
         sender, receiver = agents = bench.cluster(kind, 2)
-        # First, because a stream makes rpc take part in each event.
-        before = sum(cpu_time(agent.pid) for agent in agents)
-        sent = send_events(sender, 100, seconds)
-        time.sleep(SETTLE_S)
-        used = sum(cpu_time(agent.pid) for agent in agents) - before
-        label = "100 a second: CPU time of both agents for one, ms"
-        table.add(label, kind, 1000 * used / len(sent), at_most=5, times=SERF)
         _, delays = time_events(sender, receiver, SINGLE_RATE, seconds)
         table.add("a single event: median delay, ms", kind, 1000 * quantile(delays, 0.5), at_most=10)
         for rate in bench.choose((100, 500, 2000), short=(100,)):
@@ -56,6 +55,17 @@ def measure(bench: Bench) -> None:
         table.add("one client without pauses: accepted a second", kind, accepted / seconds)
         table.add("one client without pauses: delivered a second", kind, delivered / seconds, at_least=4, times=SERF)
         bench.close(agents)
+
+
+def cpu_per_event(bench: Bench, kind: str, seconds: float) -> float:
+    """Return the CPU seconds of a new pair of agents per event. No stream is open: it would involve rpc in each one."""
+    agents = bench.cluster(kind, 2)
+    before = sum(cpu_time(agent.pid) for agent in agents)
+    sent = send_events(agents[0], 100, seconds)
+    time.sleep(SETTLE_S)
+    used = sum(cpu_time(agent.pid) for agent in agents) - before
+    bench.close(agents)
+    return used / len(sent)
 
 
 def send_events(sender: Agent, rate: float, seconds: float) -> list[Sent]:
