@@ -133,8 +133,8 @@ def test_a_service_with_a_ttl_takes_heartbeats_and_only_its_file_changes_it(laun
 
     file.write_text(json.dumps({"service": WEB | {"tags": ["new"], "check": {"id": "alive", "ttl": "10m"}}}))
     assert "service changed: web" in run_command(first.agent, "reload").stdout
-    check = first.get("/v1/agent/checks").json()["alive"]
-    assert (check["Status"], check["ServiceTags"]) == ("passing", ["new"])
+    eventually(lambda: first.get("/v1/agent/checks").json()["alive"]["ServiceTags"] == ["new"], DEADLINE_S, "the tag")
+    assert first.get("/v1/agent/checks").json()["alive"]["Status"] == "passing"
 
     first.agent.leave()
     first.agent.wait_exit(DEADLINE_S)
