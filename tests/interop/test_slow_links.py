@@ -27,13 +27,13 @@ class Sites:
         self._network, self._launch, self._directory = network, launch, directory
         self.agents, self.hosts = [], []
 
-    def start(self, site, *, kind="serfmp", joins=True, **settings):
+    def start(self, site, *, kind="serfmp", profile="lan", joins=True, **settings):
         name = f"n{len(self.agents)}"
         path = self._directory / f"{name}.json"
         path.write_text(json.dumps({"encrypt_key": KEY, **settings}))
         self.hosts.append(host := self._network.add_host(site))
         options = {"join": self.agents[:1] if joins else [], "extra": [f"-config-file={path}"], **host.options()}
-        self.agents.append(getattr(self._launch, kind)(name, profile="lan", **options))
+        self.agents.append(getattr(self._launch, kind)(name, profile=profile, **options))
         return self.agents[-1]
 
     def set_link(self, link):
@@ -74,17 +74,17 @@ def test_a_join_succeeds_although_the_events_need_more_than_the_stream_timeout(s
 
 
 @pytest.mark.parametrize(
-    ("count", "link", "timeout"),
+    ("count", "link", "settings"),
     [
-        (4, Link(round_trip_ms=300, kbit_per_s=320), "5s"),
-        release(16, Link(round_trip_ms=600, kbit_per_s=256), "10s"),
-        release(6, Link(round_trip_ms=600, kbit_per_s=64), "60s"),
+        (4, Link(round_trip_ms=300, kbit_per_s=320), {"stream_timeout": "5s"}),
+        release(16, Link(round_trip_ms=600, kbit_per_s=256), {"stream_timeout": "10s"}),
+        release(6, Link(round_trip_ms=600, kbit_per_s=64), {"stream_timeout": "60s", "profile": "wan"}),
     ],
 )
-def test_a_new_host_downloads_the_store_about_once(sites, tmp_path, count, link, timeout):
+def test_a_new_host_downloads_the_store_about_once(sites, tmp_path, count, link, settings):
     def start(site, **options):
         state_dir = str(tmp_path / f"state{len(sites.agents)}")
-        return sites.start(site, orchestration=True, state_dir=state_dir, stream_timeout=timeout, **options)
+        return sites.start(site, orchestration=True, state_dir=state_dir, **settings, **options)
 
     near = [start("near") for _ in range(3)]
     wait_alive(near)
