@@ -110,6 +110,7 @@ def test_under_steady_load_nothing_grows_and_the_agent_drops_no_event(launch, tm
     assert quantile(acks, 0.99) < LATE_S
 
 
+@pytest.mark.timeout(600)
 def test_scripts_leave_no_descriptors_processes_or_memory_behind(launch, tmp_path):
     agent = launch.serfmp("one", handlers=[f"user:run=echo >> {tmp_path}/ran"] * 8, log_level="INFO")
     for _ in range(5000):  # the agent remembers the last 4096 events
