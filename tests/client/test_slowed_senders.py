@@ -47,6 +47,7 @@ def test_pipelined_calls_and_short_time_limits_do_not_time_out(agent):
 
 
 @pytest.mark.release
+@pytest.mark.quiet  # a sender floods only if its thread continues within 50 ms of each answer
 def test_hundreds_of_waiting_senders_survive_a_killed_detector(agent):
     stream, killed, answered = agent.stream("user:job"), threading.Event(), [[] for _ in range(200)]
     (detector,) = agent.pids_by_role()["detector"]
