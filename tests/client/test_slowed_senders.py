@@ -51,14 +51,21 @@ def test_pipelined_calls_and_short_time_limits_do_not_time_out(agent):
 def test_hundreds_of_waiting_senders_survive_a_killed_detector(agent):
     stream, killed, answered = agent.stream("user:job"), threading.Event(), [[] for _ in range(200)]
     (detector,) = agent.pids_by_role()["detector"]
+    starting = threading.Lock()
+
+    def send_one(client, sender):
+        payload = b"%200d%200d" % (sender, len(answered[sender]))
+        client.event("job", payload, coalesce=False)
+        answered[sender].append(payload)
 
     def send(sender):
         # Only a connection that floods has to wait, and a shared client would spread the events over many.
         with Client(str(agent.options.rpc)) as client:
+            with starting:  # if all threads competed for the GIL, none would be fast enough to flood
+                for _ in range(FREE_BURST):
+                    send_one(client, sender)
             while not killed.is_set():
-                payload = b"%200d%200d" % (sender, len(answered[sender]))
-                client.event("job", payload, coalesce=False)
-                answered[sender].append(payload)
+                send_one(client, sender)
 
     def do_most_wait():
         streamed, counts = len(stream.user_events), [len(payloads) for payloads in answered]
