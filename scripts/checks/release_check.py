@@ -36,6 +36,7 @@ RELEASES: Final = {
     "1.0.0": "01c18d34",
     "1.1.0": "a1a21723",
     "1.2.0": "6f2a0ece",
+    "1.3.0": "eb95fcb2",
 }
 """The commit of each release, oldest first."""
 
