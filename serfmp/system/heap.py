@@ -3,8 +3,6 @@
 Python's collector counts objects rather than bytes. A few reference cycles that hold large buffers never trigger it,
 and a cycle that was in use for a while waits for a full collection, which is rare. `GarbageCollector` adds a limit in
 bytes. It does not simply collect on a timer, because a collection writes to pages that a forked process still shares.
-
-Each Python handler's process loads this module, so it imports little.
 """
 
 from __future__ import annotations

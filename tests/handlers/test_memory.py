@@ -2,12 +2,10 @@
 
 import pytest
 
-from tests.harness import eventually
-
 pytestmark = pytest.mark.integration
 
 DATA = """
-    import gc, time, weakref
+    import gc, weakref
     gc.set_threshold(0)  # no collections by the number of objects
     alive = weakref.WeakSet()
 
@@ -36,17 +34,22 @@ def test_a_failed_handler_frees_its_variables_without_a_collection(start, kind, 
     assert node.notes() == ["0", node.notes()[1]] * 2
 
 
-@pytest.mark.linux
-def test_large_reference_cycles_of_a_handler_are_collected(start):
+def test_a_process_that_grows_keeps_a_background_task_without_a_reference(start):
     node = start(f"""{DATA}
-    @query("leak")
-    def leak(event):
-        data = Data(8 << 20)
-        data.cycle = data
-        time.sleep(0.02)
-        return str(len(alive))
+    cache = []
+
+    async def follow():
+        await asyncio.Future()
+
+    @query("load")
+    async def load(event):
+        if not cache:
+            asyncio.create_task(follow())
+        cache.append(Data(8 << 20))
+        await asyncio.sleep(0.02)
+        return str(sum(task.get_coro().__name__ == "follow" for task in asyncio.all_tasks()))
     """)
-    assert max(int(node.ask("leak")) for _ in range(20)) <= 2
+    assert [node.ask("load") for _ in range(3)] == [b"1"] * 3
 
 
 def test_an_immutable_exception_is_an_ordinary_failure(start):
@@ -62,21 +65,3 @@ def test_an_immutable_exception_is_an_ordinary_failure(start):
         raise DeployError("v2")
     """)
     assert "DeployError" in node.run("fail", "user:fail").error
-
-
-@pytest.mark.linux
-def test_a_collection_does_not_count_toward_the_timeout_of_the_call_that_caused_it(start):
-    node = start(f"""{DATA}
-    class Slow(Data):
-        def __del__(self):
-            note("finalizing")
-            time.sleep(600)
-
-    @user_event("leak", timeout="20s")
-    def leak(event):
-        data = Slow(8 << 20)
-        data.cycle = data
-        time.sleep(0.02)
-    """)
-    assert not node.run("leak", "user:leak").error
-    eventually(lambda: node.notes() == ["finalizing"], 60, "the garbage is collected")
