@@ -24,7 +24,7 @@ ln -s /opt/shut/report /opt/link
 ln -s /usr/lib/serfmp/bin/python /opt/shut/python
 echo '#!/opt/shut/python' | install /dev/stdin /opt/in-python
 install -D -m 0640 module.py /opt/package/__init__.py
-install -D -m 0600 /dev/null /opt/package/tests/unused.py
+install -m 0600 /dev/null /opt/package/unused.py
 install -m 0644 /dev/null /opt/shut/library.py
 echo 'import library' | cat module.py - > /opt/open.py
 install -m 0640 script variables module.py /opt
