@@ -7,7 +7,7 @@ import pytest
 
 from serfmp.system import terminal
 
-termios = pytest.importorskip("termios")
+termios = pytest.importorskip("termios", reason="needs a pseudo-terminal")
 
 
 @pytest.fixture
