@@ -149,10 +149,10 @@ def test_the_life_of_a_cluster_from_installation_to_removal(bundle, next_bundle,
             apply(host, "install", bundle)
             assert host.attempt("systemctl is-active serfmp").stdout == "inactive\n"
             if host is first:
-                host.run("serfmp init -control-socket")
+                host.run("serfmp init")
                 keyring = host.run("cat /var/lib/serfmp/keyring.json")
             else:
-                host.run(f"serfmp init -control-socket -join={first.address} -key-file=-", stdin=keyring)
+                host.run(f"serfmp init -join={first.address} -key-file=-", stdin=keyring)
             host.write("/etc/serfmp/ops.py", MODULE)
             host.write("/etc/serfmp/ops.toml", SETTINGS)
             host.run(r"cd /etc/serfmp/tasks; printf '#!/bin/sh\nid -un\n' >whoami; chmod 755 whoami")

@@ -46,7 +46,7 @@ def test_the_old_container_finishes_its_work_and_the_new_one_returns_after_a_reb
         host.write("/etc/containers/storage.conf", f"[storage]\n{storage}")
         install_from_debian(host, *PACKAGES)
         host.write("/root/image/app", APPLICATION)
-        host.run("serfmp init -control-socket -orchestration; systemctl enable --now podman.socket")
+        host.run("serfmp init -orchestration; systemctl enable --now podman.socket")
         host.run(find_block("guides/registration.md", "echo 'registration = true'"))
         setup = find_block(PAGE, "cat > /etc/serfmp/tasks/").replace("registry.example.com", "localhost")
         host.run(setup.replace("docker ", "podman --remote "))

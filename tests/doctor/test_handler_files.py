@@ -52,7 +52,7 @@ WORKING = {
 def host():
     with hosts("web1") as (booted,):
         install(booted)
-        booted.run(f"serfmp init -control-socket{FILES}")
+        booted.run(f"serfmp init{FILES}")
         yield booted
 
 

@@ -143,7 +143,7 @@ def test_the_guides_work_on_a_host_with_the_package():
     require("nginx", "curl", "openssl")
     with hosts("web1") as (host,):
         host.copy(debian_package(), "/root/serfmp.deb")
-        host.run("dpkg --install serfmp.deb; serfmp init -control-socket")
+        host.run("dpkg --install serfmp.deb; serfmp init")
         copy_pytest(host)
         terminal = Terminal([*host.prefix, "bash"])
         try:

@@ -64,7 +64,7 @@ def examine(host):
 
 def join(host, seed, *flags):
     key = seed.run("cat /var/lib/serfmp/keyring.json")
-    command = f"serfmp init -join={seed.address} -control-socket -orchestration -key-file=- {' '.join(flags)}"
+    command = f"serfmp init -join={seed.address} -orchestration -key-file=- {' '.join(flags)}"
     done = host.attempt(command, stdin=key, timeout_s=DEADLINE_S)
     print(f"{host.name}$ {command}\n{done.stdout}{done.stderr}")
     return done
@@ -94,7 +94,7 @@ def test_the_tutorial_reaches_a_deploy_behind_ufw_with_a_strict_umask():
             host.run("ufw default deny incoming; ufw default deny outgoing; ufw --force enable")
 
         # This operator starts without the guide, so the commands must lead there.
-        lb.run("umask 027; apt install -y /root/serfmp.deb; serfmp init -control-socket -orchestration")
+        lb.run("umask 027; apt install -y /root/serfmp.deb; serfmp init -orchestration")
         web1.run("umask 027; apt install -y /root/serfmp.deb")
         refused = join(web1, lb, "-timeout=3s")
         assert (refused.returncode, "every member's firewall" in refused.stdout) == (2, True)
@@ -129,7 +129,7 @@ def test_the_commands_for_firewalld_open_a_seed_and_a_member():
             install(host)
             install_with_dependencies(host, "firewalld")
             host.run("systemctl start firewalld; firewall-cmd --state")
-        lb.run("serfmp init -control-socket -orchestration")
+        lb.run("serfmp init -orchestration")
         eventually(lambda: lb.attempt("serfmp value set color blue").returncode == 0, 60, "it is set", interval_s=1)
         refused = join(web1, lb, "-timeout=3s")
         assert re.search(r"(?s)no route to host.*firewall", refused.stdout)
@@ -145,7 +145,7 @@ def test_a_task_gets_the_proxy_of_systemd_and_not_that_of_logins():
         host.write("/etc/environment", "http_proxy=http://other:8080\n")
         host.write("/etc/serfmp/tasks/show", '#!/bin/sh\necho "[$http_proxy $no_proxy]"\n', 0o755)
         host.write("/etc/serfmp/show.toml", 'event_handlers = [{ on = ["query:show"], task = "show" }]')
-        host.run("serfmp init -control-socket")
+        host.run("serfmp init")
         assert "[ ]" in host.run("serfmp query -summary show")
         host.run(find_block(PAGE, "mkdir"))
         assert "[http://proxy:3128 localhost,127.0.0.1,lb,web1,web2]" in host.run("serfmp query -summary show")
@@ -161,7 +161,7 @@ def test_groups_from_ldap_control_and_monitor_an_agent_that_boots_without_ldap()
         host.run(DIRECTORY)
         # The hosts have no PAM module for LDAP, which would vouch for the account.
         host.write("/etc/pam.d/sudo", "account required pam_permit.so\n@include common-session-noninteractive\n")
-        host.run("serfmp init -control-socket")
+        host.run("serfmp init")
         as_ann = "cd /; setpriv --reuid=ann --regid=100 --init-groups"
         assert host.attempt(f"{as_ann} serfmp tags -set a=b").returncode == 1
         host.run(find_block(PAGE, "echo '%ops"))
