@@ -31,6 +31,8 @@ def describe_reloaded(running: AgentConfig, new: AgentConfig, tags: Mapping[str,
         if setting.reload and key not in {"event_handlers", "handlers", "services", "tags"}:
             lines += _describe_setting(setting, running, new)
     lines += [f"tokens in {key}_file" for key, now in new.file_tokens.items() if now != running.file_tokens.get(key)]
+    if running.group_members != new.group_members:
+        lines.append(f"the users in group {new.group_name or running.group_name or 'root'}")
     for field, name in _CERTIFICATES.items():
         if getattr(running, field) != getattr(new, field):
             from serfmp.config.certificates import describe  # imports cryptography

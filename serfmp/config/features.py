@@ -16,7 +16,7 @@ from serfmp.config.declarations import SettingError, setting_errors
 from serfmp.config.platform_support import validate_limits
 from serfmp.config.settings import AgentConfig
 from serfmp.config.tokens import Tokens
-from serfmp.model.handler_specs import PythonCall
+from serfmp.model.handler_specs import PythonCall, Task
 from serfmp.model.owned_tags import LocalService
 from serfmp.model.rpc_types import Permission
 from serfmp.model.services.announcing import validate_room, validate_tags_stay
@@ -175,14 +175,27 @@ def _state_dir(config: AgentConfig) -> str:
 
 def validate_features(config: AgentConfig) -> None:
     """Raise `SettingError` for conflicting settings. The keyring and tags files must already be read into `config`."""
-    if config.orchestration and not config.keys and not ipaddress.ip_address(config.bind_host).is_loopback:
-        raise SettingError(
-            "orchestration",
-            f"orchestration requires encrypted gossip, because any host that reaches {config.bind_host} could start "
-            "rollouts and forge values: create a key with serfmp keygen, and set -keyring-file",
-        )
+    if config.orchestration:
+        _require_key(config, "orchestration", "orchestration", "start rollouts and forge values")
+    require_key_for_tasks(config)
     with setting_errors("services" if config.services else "tags"):
         validate_tag_room(config, config.tags)
+
+
+def require_key_for_tasks(config: AgentConfig) -> None:
+    """Raise `SettingError` if a host without the gossip key could make a handler run a task."""
+    for spec in config.handlers:
+        if isinstance(spec.action, Task):
+            _require_key(config, "event_handlers", f"task '{spec.action.name}'", "run it as root")
+
+
+def _require_key(config: AgentConfig, key: str, subject: str, harm: str) -> None:
+    if not config.keys and not ipaddress.ip_address(config.bind_host).is_loopback:
+        raise SettingError(
+            key,
+            f"{subject} requires encrypted gossip, because any host that reaches {config.bind_host} could {harm}: "
+            "create a key with serfmp keygen, and set -keyring-file",
+        )
 
 
 def validate_tag_room(config: AgentConfig, tags: Mapping[str, str]) -> None:

@@ -104,6 +104,7 @@ def test_the_rights_without_a_token_follow_from_sockets_certificates_and_tokens(
         Entrance.CONTROL_SOCKET: ALL,
         Entrance.RPC_WITH_CERTIFICATE: NONE if token == "rpc_auth" else ALL,
         Entrance.RPC: rpc,
+        Entrance.RPC_AS_OTHER_USER: {"": LIMITED, "register_token": READ}.get(token, NONE),
         Entrance.HTTP: http,
     }
 

@@ -105,9 +105,26 @@ def test_the_example_and_the_guide_work_as_written(host, launch):
     try:
         follow_the_example(host)
         follow_the_guide(host, launch)
+        try_other_users(host)
     except AssertionError as error:
         error.add_note(host.run("docker ps --all; for id in $(docker ps -aq); do docker logs --tail=20 $id 2>&1; done"))
         raise
+
+
+def try_other_users(host):
+    """Run the image with only a key, as in a pod whose other containers have other users."""
+    key = (host.checkout / "examples/compose/secrets/gossip").read_text().strip()
+    host.run(
+        f"docker run --detach --name=plain --network=none --env=SERFMP_ENCRYPT_KEY={key} serfmp agent -bind=127.0.0.1"
+    )
+    host.wait_healthy("plain")
+    listed = {
+        user: host.run(f"docker exec --user={user} plain serfmp keys -list 2>&1 || true") for user in (0, 7946, 33)
+    }
+    assert {user: key in text for user, text in listed.items()} == {0: True, 7946: True, 33: False}
+    assert "(uid 7946), not uid 33" in listed[33]
+    assert "alive" in host.run("docker exec --user=33 plain serfmp members")
+    host.run("docker rm --force plain")
 
 
 def follow_the_example(host):

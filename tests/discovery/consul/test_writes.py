@@ -116,6 +116,25 @@ def test_heartbeats_decide_whether_an_instance_is_in_dns(directory):
         eventually(lambda wanted=addresses: directory.resolve("web.service.serf") == wanted, DEADLINE_S, verb)
 
 
+def test_a_registered_check_is_one_get_without_a_body(directory):
+    """Any user can register a check, and it connects as the agent's user, whom RPC and HTTP obey."""
+    smuggled = "x\r\n\r\nPUT /v1/agent/maintenance?enable=true HTTP/1.1"
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        url = f"http://127.0.0.1:{server.getsockname()[1]}/"
+
+        def register(**check):
+            return send(directory.http, "service/register", WEB | {"Check": {"HTTP": url, "Interval": "1s"} | check})
+
+        hostile = [{"Method": "PUT"}, {"Body": "x"}, {"HTTP": url + smuggled}]
+        hostile += [{"Header": {"A": [smuggled]}}, {"Header": {smuggled: ["x"]}}]
+        assert [register(**check).status for check in hostile] == [400] * len(hostile)
+        assert register().status == 200
+        server.settimeout(DEADLINE_S)
+        with server.accept()[0] as connection:
+            head, _, rest = connection.recv(4096).partition(b"\r\n\r\n")
+    assert (head.split(b"\r\n")[0], rest) == (b"GET / HTTP/1.1", b"")
+
+
 def test_the_agent_runs_a_registered_check(directory):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         check = {"TCP": f"localhost:{listener.getsockname()[1]}", "Interval": "1s"}
