@@ -1,20 +1,17 @@
-"""Checks the agent's host: clock, limits, runtime directory, certificates and secret files."""
+"""Checks the agent's host: clock, limits, runtime directory and certificates."""
 
 from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
-
-import psutil
+from typing import Any
 
 from serfmp.agent.runtime_directory import socket_room
 from serfmp.agent.sockets import UDP_RECEIVE_BUFFER
 from serfmp.client.advice import as_command
-from serfmp.config.tokens import PERMISSIONS
 from serfmp.doctor.finding import Finding, Status
 from serfmp.doctor.handlers import diagnose_handlers
 from serfmp.doctor.orchestration import diagnose_state_dir
@@ -25,8 +22,6 @@ from serfmp.system.host import RECEIVE_BUFFER_FILE, hard_limit, is_clock_synchro
 from serfmp.system.paths import advise_on_directory, containing_directory
 from serfmp.text.digests import short_digest
 from serfmp.text.plurals import counted
-
-_SECRET_FILES: Final = ("keyring_file", *(f"{key}_file" for key in PERMISSIONS))
 
 
 def diagnose_host(settings: Mapping[str, Any] | None, stats: Mapping[str, str] | None = None) -> list[Finding]:
@@ -44,7 +39,6 @@ def diagnose_host(settings: Mapping[str, Any] | None, stats: Mapping[str, str] |
         *findings,
         *diagnose_state_dir(settings.get("state_dir") or ""),
         *diagnose_certificates(settings, stats),
-        *diagnose_secret_files(settings),
         *diagnose_handlers(settings),
     ]
 
@@ -86,29 +80,6 @@ def diagnose_certificates(settings: Mapping[str, Any], stats: Mapping[str, str] 
         return [found(Status.ERROR, str(error), "the agent cannot serve TLS clients or reload with this certificate")]
     advice = "; ".join(text.removeprefix("==> Warning: ") for text in warnings)
     return [found(Status.WARNING if warnings else Status.OK, seen, advice)]
-
-
-def diagnose_secret_files(settings: Mapping[str, Any]) -> Iterator[Finding]:
-    """Warn about each keyring or token file that every user of this host can read."""
-    for key in _SECRET_FILES:
-        if files.HAS_OWNERS and (name := settings.get(key)) and _is_exposed(name):
-            hide = as_command(f"chmod o= '{name}'")
-            advice = f"make sure that the agent's user or group owns it, run {hide}, and replace the secret"
-            tried = f"checked who can read {key}"
-            yield Finding("secret files", tried, Status.WARNING, f"every local user can read '{name}'", advice)
-
-
-def _is_exposed(name: str) -> bool:
-    """Return whether all users can read a file, and it is not a container's mounted secret, which is always so."""
-    path = Path(os.path.realpath(name))
-    try:
-        # On overlayfs, `os.path.ismount` is true for ordinary files.
-        mount_points = {mount.mountpoint for mount in psutil.disk_partitions(all=True)}
-        is_mounted = is_in_pod() or path.is_relative_to("/run/secrets") or str(path) in mount_points
-        is_reachable = all(parent.stat().st_mode & stat.S_IXOTH for parent in path.parents)
-        return is_reachable and bool(path.stat().st_mode & stat.S_IROTH) and not is_mounted
-    except OSError:  # then this user cannot read it
-        return False
 
 
 def diagnose_clock() -> Finding:

@@ -1,0 +1,225 @@
+"""Who controls the packaged agent, tried with real accounts, Serf's own command, and a second host."""
+
+import json
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tests.harness import eventually
+from tests.harness.debian import install
+from tests.harness.hosts import Host, hosts
+from tests.harness.programs import require
+
+DEADLINE_S = 60.0
+KEY = "bGFsYWxhbGFsYWxhbGFsYQ=="
+OPERATORS = ("root", "serfmp", "ann")
+MAINTENANCE = "curl -sS --fail-with-body -X PUT 'http://127.0.0.1:8500/v1/agent/maintenance?enable=false'"
+TASK = 'event_handlers = [{ on = ["query:who"], task = "who" }]'
+
+pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.interop]
+
+
+@pytest.fixture(scope="module")
+def installed() -> Iterator[list[Host]]:
+    require("serf", "curl")
+    with hosts("web1", "web2") as both:
+        install(both[0])
+        both[0].run("useradd --uid 4001 web; useradd --uid 4002 ann")
+        yield both
+
+
+@pytest.fixture
+def host(installed: list[Host]) -> Host:
+    """Return the host with the package. There, `ann` is in the agent's group, and `web` is not."""
+    installed[0].run("""
+        systemctl disable --now serfmp; systemctl reset-failed; journalctl --rotate --vacuum-time=1us
+        rm -rf /etc/serfmp/* /var/lib/serfmp/* /etc/systemd/system/serfmp*.d; systemctl daemon-reload
+        gpasswd --members ann serfmp
+    """)
+    return installed[0]
+
+
+def start(host: Host, **settings: object) -> None:
+    fixed = {"broadcast_timeout": "100ms", "registration": True, "http_addr": "127.0.0.1:8500"}
+    host.write("/etc/serfmp/agent.json", json.dumps(fixed | settings), 0o640)
+    host.run("chgrp serfmp /etc/serfmp/agent.json; systemctl start serfmp")
+
+
+def add_to_unit(host: Host, line: str) -> None:
+    host.write("/etc/systemd/system/serfmp.service.d/test.conf", f"[Service]\n{line}\n")
+    host.run("systemctl daemon-reload")
+
+
+def attempt(host: Host, user: str, command: str) -> tuple[bool, str]:
+    """Run a command as after a new login. Return whether it succeeded, and its output on one line."""
+    done = host.attempt(f"cd /; runuser -u {user} -- {command}")
+    return done.returncode == 0, " ".join((done.stdout + done.stderr).split())
+
+
+def list_rights(host: Host, user: str, flags: str = "") -> set[str]:
+    commands = {
+        "read": f"serf members {flags}",
+        "register": f"serfmp services register {flags} -port=80 {user}",
+        "event": f"serf event {flags} deploy",
+        "tags": f"serfmp tags {flags} -set by={user}",
+        "config": f"serfmp config show {flags}",
+    }
+    return {right for right, command in commands.items() if attempt(host, user, command)[0]}
+
+
+EVERYTHING = {"read", "register", "event", "tags", "config"}
+
+
+def await_log(host: Host, text: str) -> None:
+    eventually(lambda: text in host.attempt("journalctl -u serfmp").stdout, DEADLINE_S, f"the agent logs '{text}'")
+
+
+def find(host: Host, check: str) -> list[dict[str, str]]:
+    findings = json.loads(host.attempt("serfmp doctor -format=json").stdout)["findings"]
+    return [finding for finding in findings if finding["check"] == check]
+
+
+@pytest.mark.parametrize(
+    ("secret", "of_others"),
+    [
+        ({}, EVERYTHING),
+        ({"encrypt_key": KEY}, {"read", "register"}),
+        ({"register_token": "token"}, {"read"}),
+        ({"read_token": "token"}, set()),
+    ],
+    ids=["neither", "key", "register_token", "read_token"],
+)
+def test_a_key_or_token_limits_other_users_and_hosts(installed, host, secret, of_others):
+    start(host, rpc_addr="0.0.0.0:7373", **secret)
+    assert {user: list_rights(host, user) for user in OPERATORS} == dict.fromkeys(OPERATORS, EVERYTHING)
+    assert list_rights(host, "web") == of_others
+    assert attempt(host, "root", f"serf event -rpc-addr={host.address}:7373 deploy")[0]
+    assert (
+        KEY in attempt(host, "web", "serf keys -list")[1],
+        "uid 4001" in attempt(host, "web", "serf event x")[1],
+    ) == (
+        False,
+        bool(secret),
+    )
+    remote = {
+        right
+        for right, words in (("read", "members"), ("event", "event"), ("tags", "tags -set by=remote"))
+        if attempt(installed[1], "root", f"serf {words} -rpc-addr={host.address}:7373 {'x' * (right == 'event')}")[0]
+    }
+    assert remote == of_others & {"read", "event", "tags"}
+    (access,) = find(host, "access")
+    assert (access["status"], "keygen" in access["advice"]) == (("ok", False) if secret else ("warning", True))
+
+
+@pytest.mark.parametrize("command", ["serf event deploy", "serfmp keys -list", MAINTENANCE])
+def test_a_refusal_names_the_user_and_a_remedy_that_works_as_typed(host, command):
+    start(host, encrypt_key=KEY)
+    assert [user for user in OPERATORS if not attempt(host, user, command)[0]] == []
+    is_done, refusal = attempt(host, "web", command)
+    remedy = re.search("not uid 4001.*run as root: (usermod .* && serfmp reload)", refusal)[1]
+    assert not is_done
+    await_log(host, remedy)
+    assert "the users in group serfmp" in host.run(remedy)
+    assert attempt(host, "web", command)[0]
+    host.run("gpasswd --delete web serfmp; systemctl reload serfmp")
+    assert not attempt(host, "web", command)[0]
+
+
+def test_a_reload_disconnects_a_user_who_has_left_the_group(host):
+    start(host, encrypt_key=KEY)
+    host.run("systemd-run --unit=monitor --uid=ann --property=StandardOutput=file:/run/lines serf monitor")
+    eventually(lambda: "Accepted client" in host.run("cat /run/lines"), DEADLINE_S, "ann reads the log")
+    host.run("gpasswd --delete ann serfmp; systemctl reload serfmp")
+    await_log(host, "its access was revoked")
+
+
+def test_a_client_that_closes_before_the_lookup_is_not_taken_for_root(host):
+    start(host, encrypt_key=KEY)
+    client = """
+import msgpack, socket
+parts = [{"Command": "handshake", "Seq": 1}, {"Version": 1}, {"Command": "tags", "Seq": 2}, {"Tags": {"by": "web"}}]
+with socket.create_connection(("127.0.0.1", 7373)) as agent:
+    agent.sendall(b"".join(map(msgpack.packb, parts)))
+"""
+    host.write("/run/client.py", client)
+    host.run("""
+        systemctl kill --signal=STOP serfmp
+        runuser -u web -- /usr/lib/serfmp/bin/python /run/client.py
+        systemctl kill --signal=CONT serfmp
+    """)
+    await_log(host, "already gone")
+    assert "by=web" not in host.run("serf members")
+
+
+def test_an_agent_that_cannot_tell_users_apart_obeys_them_all_and_the_doctor_says_so(host):
+    add_to_unit(host, "RestrictAddressFamilies=~AF_NETLINK")
+    start(host, encrypt_key=KEY, bind="127.0.0.1")
+    assert list_rights(host, "root") == list_rights(host, "web") == EVERYTHING
+    (access,) = find(host, "access")
+    assert (access["status"], "gossip key" in access["seen"]) == ("warning", True)
+
+
+def test_init_sets_the_control_socket_and_its_refusal_has_a_remedy(host):
+    assert "control-socket" not in json.loads(host.run("serfmp init -format=json"))["join_command"]
+    assert [user for user in OPERATORS if not attempt(host, user, "serfmp event deploy")[0]] == []
+    assert "Use serfmp" in attempt(host, "root", "serf event deploy")[1]
+    refusal = attempt(host, "web", "serfmp event deploy")[1]
+    host.run(re.search(r"uid 4001.*run as root: (usermod .*\))", refusal)[1])
+    assert attempt(host, "web", "serfmp event deploy")[0]
+
+
+def test_a_host_without_the_control_socket_prints_a_join_command_without_it(host):
+    assert (
+        "-control-socket=false"
+        in json.loads(host.run("serfmp init -control-socket=false -format=json"))["join_command"]
+    )
+    assert [attempt(host, user, "serf event deploy")[0] for user in ("root", "web")] == [True, False]
+
+
+def test_a_task_needs_a_key_and_an_upgrade_leaves_the_running_agent_alone(host):
+    start(host)
+    pid = host.run("systemctl show serfmp --value --property=MainPID")
+    host.write("/etc/serfmp/tasks/who", "#!/bin/sh\nwhoami\n", 0o755)
+    host.write("/etc/serfmp/task.toml", TASK)
+    assert "task 'who' requires encrypted gossip" in attempt(host, "root", "serfmp reload")[1]
+    assert "the previous version keeps running" in host.run("/var/lib/dpkg/info/serfmp.postinst configure 0.1 2>&1")
+    assert host.run("systemctl show serfmp --value --property=MainPID") == pid
+    # The running agent still has no key.
+    host.write("/etc/serfmp/key.toml", f'encrypt_key = "{KEY}"')
+    assert "only after a restart" in attempt(host, "root", "serfmp reload")[1]
+    host.run("systemctl restart serfmp")
+    assert "root" in host.run("serfmp query who")
+    host.run("rm /etc/serfmp/key.toml")
+    assert host.attempt("systemctl restart serfmp").returncode != 0
+    await_log(host, "create a key with serfmp keygen")
+
+
+@pytest.mark.parametrize("owner", ["root:root", "web:web", "root:web", "serfmp:root", "root:serfmp"])
+def test_the_doctor_closes_a_readable_configuration_to_all_but_the_agent_and_its_owner(host, owner):
+    path = "/etc/serfmp/from serf.json"
+    host.write(path, json.dumps({"encrypt_key": KEY, "register_token": "token"}))
+    host.run(f"chown {owner} '{path}'")
+    before_the_start = find(host, "secret files")
+    start(host)
+    (finding,) = find(host, "secret files")
+    assert ([finding], path in finding["seen"]) == (before_the_start, True)
+    host.run(finding["advice"].partition("run: ")[2])
+    readers = [user for user in ("serfmp", "web", "nobody") if attempt(host, user, f"cat '{path}'")[0]]
+    assert (readers, find(host, "secret files")) == (["serfmp", *["web"] * ("web" in owner)], [])
+
+
+@pytest.mark.parametrize(
+    ("line", "place"),
+    [
+        (f"Environment=SERFMP_ENCRYPT_KEY={KEY}", "systemctl show"),
+        (f"ExecStart=\nExecStart=/usr/bin/serfmp agent -encrypt={KEY}", "systemctl show"),
+        ("EnvironmentFile=/run/variables", "/run/variables"),
+    ],
+    ids=["variable", "flag", "file"],
+)
+def test_the_doctor_finds_a_key_that_the_unit_shows_to_every_user(host, line, place):
+    host.write("/run/variables", f"SERFMP_ENCRYPT_KEY={KEY}\n")
+    add_to_unit(host, line)
+    start(host)
+    assert [place in finding["seen"] for finding in find(host, "secret files")] == [True]
