@@ -94,10 +94,10 @@ def _instructions(host: WebHost, directory: Path) -> str:
         "Ask each node which release it has": commands("query --summary release"),
         "Roll back": commands("rollout deploy v2 --rollback"),
         "Store a value on all nodes": commands("value set app/color green"),
-        "Let a handler fail on web3, and find it": commands("event --coalesce=false fail web3", "handlers --cluster"),
-        "Let it succeed again": commands("event --coalesce=false fail none"),
+        "Let a handler fail on web3, and find it": commands("event fail web3", "handlers --cluster"),
+        "Let it succeed again": commands("event fail none"),
         "Break the service on web2, and crash the agent on web4": commands(
-            "event --coalesce=false break web2", "event --coalesce=false crash web4"
+            "event break web2", "event --coalesce=false crash web4"
         ),
         "Watch the cluster (q quits), then ask what happened to web4": commands("top", "why web4"),
     }
