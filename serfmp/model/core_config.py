@@ -165,6 +165,8 @@ class CoreConfig(Struct, frozen=True):
     """Whether changed keys are written to a file."""
     tags_file: bool = False
     """Whether changed tags are written to a file."""
+    configured_tags: Mapping[str, str] = field(default_factory=dict)
+    """The tags of the flags and files, without the changes of clients that `tags` includes."""
     allowed_networks: tuple[str, ...] = ()
     """Networks (CIDR) in which other nodes may be; empty: all."""
     validate_node_names: bool = False
@@ -284,7 +286,7 @@ class CoreConfig(Struct, frozen=True):
     """The listening port, if NAT makes it differ from the advertised `port`. 0 means `port`."""
     registration: bool = False
     boot: str = ""
-    """The host's boot ID, which the service registry uses to detect reboots."""
+    """The host's boot ID, with which files in `state_dir` reveal a reboot."""
     heartbeat_services: tuple[Registration, ...] = ()
 
     def __repr__(self) -> str:

@@ -41,6 +41,10 @@ def has_orchestration(tags: Mapping[str, str]) -> bool:
     return tags.get(ORCHESTRATION_TAG) == ORCHESTRATION_VALUE
 
 
+KEPT_TAGS_FILE: Final = "tags"
+"""The file in `state_dir` with the changes of clients to the local tags: `[node, boot ID, configured tags, tags]`."""
+
+
 class LocalService(msgspec.Struct, frozen=True, array_like=True):
     """A service on the local node. A service with no health check counts as up unless it or the node is drained."""
 

@@ -5,6 +5,9 @@ changes. If a tags file is configured, new tags take effect only after they were
 answered when the broadcast completes. If the broadcast times out, or the write takes more than `STORE_LIMIT` seconds,
 the client gets an error, but the change still takes effect later.
 
+Without a tags file, the tags are kept in `state_dir`, if there is one. No request waits for that write, so that a full
+or hung disk does not block a failover. `serfmp.agent.kept_tags` restores them.
+
 Only user-defined tags are saved. Plug-ins add their own tags through `Hooks.announce_with`.
 """
 
@@ -20,10 +23,13 @@ from serfmp.bound import Bound
 from serfmp.coroutines import Completion, Future, TaskQueue
 from serfmp.detector.effects import Answer, StoreTags, TagsChanged
 from serfmp.detector.serf.layer import Serf
+from serfmp.detector.stored_state import StoredState
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.swim import Swim
 from serfmp.errors import UserError
+from serfmp.model.owned_tags import KEPT_TAGS_FILE
 from serfmp.model.requests import RequestId, TagsRequest
+from serfmp.wire.msgpack_raw import pack
 from serfmp.wire.tags import add_version, encode_tags
 
 WAITING: Final[Annotated[int, Bound("new ones fail with an error")]] = 64
@@ -108,6 +114,22 @@ class LocalTags:
         self._serf = serf
         self._changes = TaskQueue(context.tasks)
         self._save(self.tags, context.config.tags)
+        config = context.config
+        self._configured = config.configured_tags
+        self.files: list[StoredState] = []
+        """The file that keeps the tags across a restart, if there is one. A stopping agent waits for it."""
+        if config.has_state_dir and not config.tags_file:
+            self.files.append(StoredState(context, KEPT_TAGS_FILE, self._encode))
+        if self.tags != self._configured:  # the file may be from another boot or configuration, or from before a kill
+            self._keep()
+
+    def _encode(self) -> bytes:
+        config = self._context.config
+        return pack([config.node, config.boot, dict(self._configured), self.tags])
+
+    def _keep(self) -> None:
+        for file in self.files:
+            file.mark_changed()
 
     @property
     def tags(self) -> dict[str, str]:
@@ -142,6 +164,9 @@ class LocalTags:
     async def _change(self, change: _Change) -> None:
         """Check a tag change, write the tags file, and announce the new tags."""
         context, request = self._context, change.request
+        if request.configured is not None:
+            self._configured = request.configured
+            self._keep()
         tags = {key: value for key, value in self.tags.items() if key not in request.delete} | dict(request.set)
         try:
             is_change = self.announcer.review(tags, request)
@@ -161,6 +186,8 @@ class LocalTags:
         self._apply(change, tags)
 
     def _apply(self, change: _Change, tags: dict[str, str]) -> None:
+        if tags != self.tags:
+            self._keep()
         self._save(tags, self.tags)
         if change.id is not None and self._serf.members.others_alive():
             # In another task, so that the next change need not wait for this broadcast.
