@@ -18,10 +18,10 @@ from serfmp.cli.catalog import COMMANDS
 from serfmp.client.advice import advised_commands
 from serfmp.text.escaping import visible
 
-_PROGRAM: Final = rf"(?:serfmp (?:{'|'.join(COMMANDS)})|systemctl|journalctl|chmod|chown|\S+ -m pip)(?![\w=:-])"
+_PROGRAM: Final = rf"(?:serfmp (?:{'|'.join(COMMANDS)})|systemctl|journalctl|chmod|chown|usermod|\S+ -m pip)(?![\w=:-])"
 _INTRODUCED: Final = rf"(?:(?<=: )|(?<=[Rr]un )|(?<=with )|(?<=[Uu]se )|(?<=see )|(?<=, or )){_PROGRAM}"
 
-_WORD: Final = r"""(?:'[^']*'|"[^"]*"|[^ '",;.()]|[,.](?=[^ ]))+"""
+_WORD: Final = r"""(?:'[^']*'|"[^"]*"|\$\([^)]*\)|[^ '",;.()]|[,.](?=[^ ]))+"""
 """A word of a shell command, without the punctuation of the sentence around it."""
 _PROSE: Final = r"(?:again|and|as|before|for|if|in|instead|on|or|there|to|when|with|without)(?![^ ,;.])"
 """The words with which our sentences continue after a command."""

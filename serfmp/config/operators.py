@@ -9,18 +9,17 @@ A client's user is a uid from `serfmp.system.sockets.client_user`, or None if th
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import os
+from typing import TYPE_CHECKING
 
 from serfmp.config.settings import DEFAULT_RPC_ADDRESS, AgentConfig
 from serfmp.system.files import own_user, read_own_group
+from serfmp.system.sockets import UNMAPPED_USER
 from serfmp.text.addresses import CONTROL_SOCKET
 from serfmp.text.quoting import shell_line
 
 if TYPE_CHECKING:
     from serfmp.model.questions import Body
-
-_NOBODY: Final = 65534
-"""The uid of `nobody`, and of every user whom the agent's user namespace does not map. No group helps those."""
 
 
 def has_secret(config: AgentConfig) -> bool:
@@ -52,23 +51,37 @@ def advise_user(config: AgentConfig, user: int | None) -> str:
     """
     if user is None:
         return "the rpc_auth token, because this client is on another host, behind NAT or already gone"
-    may_join_group = config.group_name and user != _NOBODY
-    add_to_group = f"{shell_line('usermod', '-aG', config.group_name)} $(id -nu {user})"
     if config.control_socket:
-        remedy = f". To admit this user from the next login, run as root: {add_to_group}" if may_join_group else ""
-        return _advise_control_socket(config, user, remedy)
-    who = f"root or the agent's user (uid {own_user()}), not uid {user}"
-    if not may_join_group:
+        return _advise_control_socket(config, user)
+    who = f"root or the agent's user (uid {own_user()}), not {describe_user(user)}"
+    if not (add_user := _add_to_group(config, user)):
         return f"{who}. Run it as one of them, or set rpc_auth and send it"
     flags = [] if config.rpc_addr == DEFAULT_RPC_ADDRESS else [f"-rpc-addr={config.rpc_addr}"]
-    return f"{who}. To admit this user, run as root: {add_to_group} && {shell_line('serfmp', 'reload', *flags)}"
+    # Over TLS, `serfmp reload` would need the path of the CA, which the agent does not know.
+    reload = f"kill -HUP {os.getppid()}" if config.rpc_tls_cert else shell_line("serfmp", "reload", *flags)
+    remedy = f"{add_user} && {reload}"
+    return f"{who}. Add the user to the agent's group, or else set rpc_auth. To add the user, run as root: {remedy}"
 
 
-def _advise_control_socket(config: AgentConfig, user: int, remedy: str) -> str:
-    control = config.control_socket
-    # Commands find only the default socket, even with sudo.
-    command = "serfmp" if control == CONTROL_SOCKET else f"serfmp with {shell_line(f'-rpc-addr=unix://{control}')}"
-    way = f"the control socket or the rpc_auth token, but uid {user} connected to {config.rpc_addr}"
+def describe_user(user: int) -> str:
+    """Return how a message calls a client's user."""
+    return "a user outside the agent's user namespace" if user == UNMAPPED_USER else f"uid {user}"
+
+
+def _add_to_group(config: AgentConfig, user: int) -> str:
+    """Return the command that adds a user to the agent's group, or "" if that would not help."""
+    if not config.group_name or user == UNMAPPED_USER:
+        return ""
+    return f"{shell_line('usermod', '-aG', config.group_name)} $(id -nu {user})"
+
+
+def _advise_control_socket(config: AgentConfig, user: int) -> str:
+    way = f"the control socket or the rpc_auth token, but {describe_user(user)} connected to {config.rpc_addr}"
+    command = "the serfmp command, without -rpc-addr or SERF_RPC_ADDR"
+    if config.control_socket != CONTROL_SOCKET:  # commands find only the default socket, even with sudo
+        command = f"the serfmp command with {shell_line(f'-rpc-addr=unix://{config.control_socket}')}"
     if _is_trusted(config, user):
         return f"{way}. Use {command}, or set rpc_auth and send it"
-    return f"{way}. Use sudo {command}{remedy}"
+    add_user = _add_to_group(config, user)
+    remedy = add_user and f". To admit the user from the next login, run as root: {add_user}"
+    return f"{way}. As root, use {command}{remedy}"

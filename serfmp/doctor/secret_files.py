@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,6 +15,7 @@ import psutil
 
 from serfmp.client.advice import as_command
 from serfmp.config.environment import VARIABLES
+from serfmp.config.files import find_files
 from serfmp.config.settings import SETTINGS
 from serfmp.config.source import FLAG, read_files
 from serfmp.config.tokens import PERMISSIONS
@@ -26,29 +28,31 @@ from serfmp.text.quoting import shell_line
 _FILE_SETTINGS: Final = {"encrypt_key": "keyring_file", **{key: f"{key}_file" for key in PERMISSIONS}}
 """For each secret setting, the setting that reads it from a file of its own."""
 
+_SECRET_VARIABLES: Final = {"SERF_RPC_AUTH", *(name for name, one in VARIABLES.items() if one.key in _FILE_SETTINGS)}
 
-def diagnose_secret_files(settings: Mapping[str, Any], sources: Mapping[str, str]) -> Iterator[Finding]:
-    """Warn about each place where every user of this host can read a key or token that the agent uses.
 
-    `sources` has the origin of each setting, as `serfmp config` shows it.
+def diagnose_secret_files(
+    settings: Mapping[str, Any], sources: Mapping[str, str], paths: Sequence[str] = ()
+) -> Iterator[Finding]:
+    """Warn about each place where every user of this host can read a key or token.
+
+    `sources` has the origin of each setting, as `serfmp config show` prints it. `paths` are the configuration's files
+    and directories, if they are known: a file whose secret is overridden is the origin of none.
     """
     if not files.HAS_OWNERS:
         return
-    exposed: dict[str, list[str]] = {}
+    found = partial(Finding, "secret files", "checked who can read the keys and tokens", Status.WARNING)
     for key, file_key in _FILE_SETTINGS.items():
-        source = sources.get(key, "") if settings.get(key) else ""
-        if source and _is_in_unit(settings, key, source):
-            seen = f"every local user can read {key} with: systemctl show {unit.NAME}"
+        if settings.get(key) and _is_in_unit(settings, key, sources.get(key, "")):
             advice = f"move it to a file that only the agent can read, set {file_key}, and replace the secret"
-            yield Finding("secret files", f"checked who can read {key}", Status.WARNING, seen, advice)
-        for setting, name in ((file_key, settings.get(file_key)), (key, source and _find_file(settings, key, source))):
-            if name and _is_exposed(name):
-                exposed.setdefault(name, []).append(setting)
-    for name, keys in exposed.items():
-        hide = as_command(_hide(name, settings))
-        advice = f"give each application that reads this file its own copy, replace the secret, and run: {hide}"
-        tried = f"checked who can read {', '.join(keys)}"
-        yield Finding("secret files", tried, Status.WARNING, f"every local user can read '{name}'", advice)
+            yield found(f"every local user can read {key} with: systemctl show {unit.NAME}", advice)
+    names = [*filter(None, map(settings.get, _FILE_SETTINGS.values())), *_find_configurations(sources, paths)]
+    remedies = {name: _hide(name, settings) for name in names if _is_exposed(name)}
+    if _has_unit_directory(settings):  # systemd reads these files as root
+        remedies |= {name: shell_line("chmod", "o=", name) for name in _find_environments() if _is_exposed(name)}
+    for name, hide in remedies.items():
+        advice = f"give each application that reads it a copy, run {as_command(hide)}, and then replace the secret"
+        yield found(f"every local user can read '{name}'", advice)
 
 
 def _has_unit_directory(settings: Mapping[str, Any]) -> bool:
@@ -64,17 +68,24 @@ def _is_in_unit(settings: Mapping[str, Any], key: str, source: str) -> bool:
     return source in VARIABLES and source in unit.read_environment()
 
 
-def _find_file(settings: Mapping[str, Any], key: str, source: str) -> str:
-    """Return the file on this host that holds a secret setting, or "" if there is none that this user can read."""
-    with suppress(UserError):
-        if source in VARIABLES and _has_unit_directory(settings):
-            holders = [path for path, variables in read_environment_files() if source in variables]
-            return holders[-1] if holders else ""
-        name = re.sub(r":\d+$", "", source)
-        # The agent may be on another host, or have another working directory.
-        if os.path.isfile(name) and key in read_files([name]).values:  # noqa: PTH113  Path.is_file may raise
-            return name
-    return ""
+def _find_configurations(sources: Mapping[str, str], paths: Sequence[str]) -> Iterator[str]:
+    """Yield the configuration files on this host that hold a secret."""
+    names = [re.sub(r":\d+$", "", place) for source in sources.values() for place in source.split(", ")]
+    for path in paths:
+        with suppress(UserError):
+            names += find_files(path)
+    # The agent may be on another host, or have another working directory. A pipe cannot be read twice.
+    for name in filter(os.path.isfile, dict.fromkeys(names)):
+        with suppress(UserError):
+            if read_files([name]).values.keys() & _FILE_SETTINGS.keys():
+                yield name
+
+
+def _find_environments() -> Iterator[str]:
+    """Yield the environment files of the package's units that hold a secret."""
+    for name in (unit.NAME, unit.RENDERER, unit.REGISTRAR):
+        with suppress(UserError):
+            yield from (path for path, found in read_environment_files(name) if any(map(found.get, _SECRET_VARIABLES)))
 
 
 def _is_exposed(name: str) -> bool:

@@ -17,6 +17,7 @@ from serfmp.system import files
 NAME: Final = "serfmp.service"
 USER: Final = "serfmp"
 
+REGISTRAR: Final = "serfmp-containers.service"
 RENDERER: Final = "serfmp-render.service"
 RENDERER_IS_WELL: Final = "it follows its agent, and no file has failed"
 """The systemd status text of a healthy `serfmp render` process."""

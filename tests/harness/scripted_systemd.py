@@ -11,7 +11,7 @@ class ScriptedSystemd:
     """Has the `properties` of each unit and the `journal`. It refuses every command that would change something."""
 
     def __init__(self, monkeypatch):
-        self.properties, self.journal = {unit.NAME: {}, unit.RENDERER: {}}, ""
+        self.properties, self.journal = {unit.NAME: {}, unit.RENDERER: {}, unit.REGISTRAR: {}}, ""
         is_dir, which = Path.is_dir, shutil.which
         monkeypatch.setattr(Path, "is_dir", lambda path: str(path) == "/run/systemd/system" or is_dir(path))
         monkeypatch.setattr(shutil, "which", lambda name, **more: name if name == "systemctl" else which(name, **more))

@@ -3,10 +3,12 @@
 import json
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from tests.harness import eventually
+from tests.harness.certificates import Authority
 from tests.harness.debian import install
 from tests.harness.hosts import Host, hosts
 from tests.harness.programs import require
@@ -109,7 +111,9 @@ def test_a_key_or_token_limits_other_users_and_hosts(installed, host, secret, of
     }
     assert remote == of_others & {"read", "event", "tags"}
     (access,) = find(host, "access")
-    assert (access["status"], "keygen" in access["advice"]) == (("ok", False) if secret else ("warning", True))
+    assert (access["status"], "keygen" in access["advice"]) == (
+        ("ok", False) if "encrypt_key" in secret else ("warning", True)
+    )
 
 
 @pytest.mark.parametrize("command", ["serf event deploy", "serfmp keys -list", MAINTENANCE])
@@ -160,10 +164,38 @@ def test_an_agent_that_cannot_tell_users_apart_obeys_them_all_and_the_doctor_say
     assert (access["status"], "gossip key" in access["seen"]) == ("warning", True)
 
 
+def test_the_users_outside_a_user_namespace_are_not_taken_for_a_member_of_the_group(host):
+    add_to_unit(host, "PrivateUsers=yes")
+    host.run("usermod -aG serfmp nobody")
+    start(host, encrypt_key=KEY)
+    assert (list_rights(host, "root"), list_rights(host, "web")) == (EVERYTHING, {"read", "register"})
+    assert "outside the agent's user namespace. Run it as" in attempt(host, "web", "serf event deploy")[1]
+
+
+def test_a_refused_registration_is_advised_a_token_and_not_the_group(host):
+    start(host, read_token="token")
+    assert "uid 4001; set register_token" in attempt(host, "web", "serfmp services register -port=80 web")[1]
+
+
+def test_the_remedy_works_if_rpc_needs_tls(host, tmp_path):
+    for name, path in zip(("cert", "key"), Authority(tmp_path).issue("agent", "127.0.0.1"), strict=True):
+        host.write(f"/etc/serfmp/{name}", Path(path).read_bytes())
+    start(host, encrypt_key=KEY, rpc_tls_cert="/etc/serfmp/cert", rpc_tls_key="/etc/serfmp/key")
+    host.run(attempt(host, "web", MAINTENANCE)[1].partition("run as root: ")[2].partition(" curl")[0])
+    eventually(lambda: attempt(host, "web", MAINTENANCE)[0], DEADLINE_S, "the user is admitted")
+
+
+def test_the_doctor_finds_overridden_secrets_and_those_of_the_renderer(host):
+    host.write("/etc/serfmp/00-former.json", json.dumps({"encrypt_key": KEY}))
+    host.write("/etc/serfmp/render.env", "SERF_RPC_AUTH=token\n")
+    start(host, encrypt_key=KEY)
+    assert [one["seen"].rpartition("/")[2] for one in find(host, "secret files")] == ["00-former.json'", "render.env'"]
+
+
 def test_init_sets_the_control_socket_and_its_refusal_has_a_remedy(host):
-    assert "control-socket" not in json.loads(host.run("serfmp init -format=json"))["join_command"]
+    host.run("serfmp init")
     assert [user for user in OPERATORS if not attempt(host, user, "serfmp event deploy")[0]] == []
-    assert "Use serfmp" in attempt(host, "root", "serf event deploy")[1]
+    assert "Use the serfmp command" in attempt(host, "root", "serf event deploy")[1]
     refusal = attempt(host, "web", "serfmp event deploy")[1]
     host.run(re.search(r"uid 4001.*run as root: (usermod .*\))", refusal)[1])
     assert attempt(host, "web", "serfmp event deploy")[0]
@@ -204,7 +236,7 @@ def test_the_doctor_closes_a_readable_configuration_to_all_but_the_agent_and_its
     start(host)
     (finding,) = find(host, "secret files")
     assert ([finding], path in finding["seen"]) == (before_the_start, True)
-    host.run(finding["advice"].partition("run: ")[2])
+    host.run(re.search("run (.*), and then replace", finding["advice"])[1])
     readers = [user for user in ("serfmp", "web", "nobody") if attempt(host, user, f"cat '{path}'")[0]]
     assert (readers, find(host, "secret files")) == (["serfmp", *["web"] * ("web" in owner)], [])
 

@@ -44,7 +44,7 @@ def wait_for_members(host: Host, *names: str) -> None:
 
 def test_hosts_are_added_removed_and_replaced(three: list[Host]) -> None:
     web1, web2, web3 = three
-    assert FURTHER.strip() in web1.run(FIRST)
+    assert FURTHER.strip() in web1.run(FIRST).replace(" -control-socket", "")  # it spells out that default
     assert (
         web1.attempt(f"setpriv --reuid=nobody --clear-groups --regid=nogroup grep -h . {KEYRING} /etc/serfmp/*").stdout
         == ""

@@ -54,4 +54,4 @@ def test_the_public_side_opens_when_the_agent_itself_contacts_it():
     assert list_admitted(sources) == [PRIVATE, CAMPUS]
     assert sources.may_contact(PUBLIC)
     assert list_admitted(sources) == [PRIVATE, CAMPUS, PUBLIC, PUBLIC_V6]
-    assert ["join it at 10.0.0.1" in lines[0], "open to public addresses" in lines[1]] == [True, True]
+    assert ["closed on its public addresses" in lines[0], "open to public addresses" in lines[1]] == [True, True]
