@@ -153,14 +153,19 @@ class _Cluster:
             extra += [f"-retry-join={self.agents[0].bind}", "-retry-interval=1s"]
         if "-orchestration" in extra:
             extra.append(f"-state-dir={self.bench.directory / f'state-{host.address}'}")
-        return self._lab.start(f"node-{number}", profile=self.profile, extra=extra, **host.options())
+        return self._lab.start(
+            f"node-{number}", profile=self.profile, extra=extra, on_host=host.entered, **host.options()
+        )
 
 
 def _start_web_site(lab: _Lab, size: int) -> WebSite:
     hosts = lab.add_sites(LOSSY_LINKS["wan"], size, size)
     directory = lab.bench.directory / f"web-{hosts[0].site}"
     fleet = Fleet(lab.bench.launch, directory, profile="wan", env=lab.bench.environment(lab.kind))
-    servers = [Server(Endpoint(host.address, 8000), {**host.options(), "extra": [ENCRYPT]}) for host in hosts]
+    servers = [
+        Server(Endpoint(host.address, 8000), {**host.options(), "extra": [ENCRYPT], "on_host": host.entered})
+        for host in hosts
+    ]
     front, dns = Endpoint(hosts[0].address, 8080), Endpoint("127.0.0.1", 8600)
     return WebSite(lab.stack, fleet, servers, front=front, dns=dns, timeout_s=30)
 
@@ -248,7 +253,7 @@ def _deploy(bench: Bench, site: WebSite) -> list[Figure]:
 def _add_new_host(cluster: _Cluster, keys: int) -> list[Figure]:
     """Fill the store in the near site, and start an agent in the far site."""
     values = {f"k{number}": os.urandom(STORE_SIZE // keys) for number in range(cluster.bench.choose(keys, short=1))}
-    with Client(str(cluster.agents[0].options.rpc)) as client:
+    with cluster.hosts[0].entered(), Client(str(cluster.agents[0].options.rpc)) as client:
         *others, last = values
         for key in others:
             client.set_value(key, values[key])

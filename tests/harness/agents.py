@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
@@ -53,6 +53,8 @@ class AgentOptions:
     env: Mapping[str, str] = field(default_factory=dict)
     prefix: Sequence[str] = ()
     python: Sequence[str] = (sys.executable,)
+    on_host: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+    """Moves a client into the agent's network namespace, because an agent with a key obeys no remote client."""
 
     def flags(self) -> list[str]:
         """Return the flags that both kinds of agents have."""
@@ -211,7 +213,8 @@ class Agent(AgentProcess):
 
     def connect(self, *, auth_key: str = "") -> RpcClient:
         """Return a new RPC connection, which is closed with the agent."""
-        client = RpcClient(self.options.rpc, auth_key=auth_key)
+        with self.options.on_host():
+            client = RpcClient(self.options.rpc, auth_key=auth_key)
         self._others.append(client)
         return client
 
@@ -220,7 +223,8 @@ class Agent(AgentProcess):
         if self._client is None or not self._client.is_connected:
             if self._client is not None:
                 self._client.close()
-            self._client = RpcClient(self.options.rpc)
+            with self.options.on_host():
+                self._client = RpcClient(self.options.rpc)
         return self._client
 
     def members(self) -> dict[str, Member]:

@@ -112,7 +112,8 @@ class Fleet:
         environment |= {**self._options.get("env", {}), **streams.pop("env", {})}
         environment["SERF_RPC_ADDR"] = str(self.agents[via].options.rpc)
         streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **streams}
-        return subprocess.Popen([*SERFMP, "rollout", *words], cwd=ROOT, env=environment, text=True, **streams)
+        with self.agents[via].options.on_host():
+            return subprocess.Popen([*SERFMP, "rollout", *words], cwd=ROOT, env=environment, text=True, **streams)
 
     def run(self, via: str, *words: str, limit_s: float = LIMIT_S) -> "subprocess.CompletedProcess[str]":
         """Run `serfmp rollout` against the agent of a node."""

@@ -33,7 +33,7 @@ class Sites:
         path.write_text(json.dumps({"encrypt_key": KEY, **settings}))
         self.hosts.append(host := self._network.add_host(site))
         options = {"join": self.agents[:1] if joins else [], "extra": [f"-config-file={path}"], **host.options()}
-        self.agents.append(getattr(self._launch, kind)(name, profile=profile, **options))
+        self.agents.append(getattr(self._launch, kind)(name, profile=profile, on_host=host.entered, **options))
         return self.agents[-1]
 
     def set_link(self, link):
@@ -89,7 +89,7 @@ def test_a_new_host_downloads_the_store_about_once(sites, tmp_path, count, link,
     near = [start("near") for _ in range(3)]
     wait_alive(near)
     values = {f"k{number}": os.urandom(62_500) for number in range(count)}
-    with Client(str(near[0].options.rpc)) as client:
+    with near[0].options.on_host(), Client(str(near[0].options.rpc)) as client:
         for key, value in values.items():
             client.set_value(key, value, wait_s=DEADLINE_S)
     new = start("far", joins=False)
@@ -110,7 +110,7 @@ def test_a_new_host_does_not_wait_for_a_distant_source_if_a_neighbor_has_the_sto
 
     seed, neighbor, new = start("near"), start("far"), start("far", joins=False)
     wait_alive([seed, neighbor])
-    with Client(str(seed.options.rpc)) as client:
+    with seed.options.on_host(), Client(str(seed.options.rpc)) as client:
         for number in range(8):
             client.set_value(f"k{number}", os.urandom(62_500), wait_s=DEADLINE_S)
     sites.set_link(Link(round_trip_ms=600, kbit_per_s=64))  # the store needs a minute
