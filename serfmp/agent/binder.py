@@ -47,6 +47,7 @@ class Binder:
         self.inherited: Descriptors = {}
         """The DNS and HTTP sockets inherited from the previous agent that match the configured addresses."""
         self._store = store
+        self._for_rpc: list[ListeningSocket] = []
         self._for_next_agent: list[int] = []
         self._sockets = ExitStack()
         self._paths = ExitStack()
@@ -60,7 +61,13 @@ class Binder:
         if listening is None:
             listening = listen_for_rpc(address)
             self.keep(listening)
+        self._for_rpc.append(listening)
         return listening
+
+    def release_rpc(self) -> None:
+        """Close this process's copies of the RPC listeners. Their paths remain until `close`."""
+        for listening in self._for_rpc:
+            listening.socket.close()
 
     def bind_all(self, openers: Mapping[str, Callable[[Binder], Descriptors | None]]) -> dict[str, Descriptors]:
         """Open the descriptors that child processes need, and return them by process type.

@@ -21,11 +21,12 @@ REMEMBERED: Final = 4096
 class HandlerAssignment:
     """Divides the handlers evenly among up to `workers` processes.
 
-    A handler stays on its worker across reloads, even if it is removed and added again: its old runs may still be
-    queued there. These kinds of handlers share one worker: those with order `agent`, because their runs must not
-    overlap; those that get queries, because a failure is reported only when no other handler of the query can respond;
-    `value` handlers; and Python handlers that share a process. A handler that changes to one of these kinds moves to
-    the shared worker.
+    A handler stays on its worker across reloads, even if it is edited, or removed and added again: its old runs may
+    still be queued there.
+
+    These kinds of handlers share one worker: those with order `agent`, because their runs must not overlap; those that
+    get queries, because a failure is reported only when no other handler of the query can respond; `value` handlers;
+    and Python handlers that share a process. A handler that changes to one of these kinds moves to the shared worker.
 
     Worker 0 also runs health checks. With `orchestration`, it is the shared worker, because it runs rollouts, which
     call query handlers, and records which key-value writes were handled.
@@ -39,12 +40,22 @@ class HandlerAssignment:
         self.handlers: dict[str, list[HandlerSpec]] = {}
         """The handlers of each worker, by worker name. A worker keeps its entry after losing its last handler."""
 
+    @property
+    def has_had_handlers(self) -> bool:
+        """Whether any handler was ever assigned. The runs of a removed handler may still be queued."""
+        return bool(self._indexes)
+
     def add_first_worker(self) -> None:
         """Ensure that worker 0 runs, even without handlers."""
         self.handlers.setdefault(ROLES["worker"].process_name(0), [])
 
     def assign(self, specs: Sequence[HandlerSpec]) -> dict[str, list[HandlerSpec]]:
         """Assign `specs` to workers, replacing all previous handlers. Return the handlers by worker name."""
+        if former := [spec for handlers in self.handlers.values() for spec in handlers]:
+            from serfmp.events.handlers.succession import find_predecessors  # an agent without handlers never needs it
+
+            predecessors = find_predecessors(former, specs)
+            self._indexes |= {identity: self._indexes[old] for identity, old in predecessors.items()}
         self.handlers = {name: [] for name in self.handlers}
         if self._shared_index is None and (shared := [spec for spec in specs if _shares_worker(spec)]):
             self._shared_index = self._indexes.get(shared[0].identity, 0)

@@ -295,7 +295,7 @@ class UnixListener(ListeningSocket):
                 sock.bind(self.path)
             finally:
                 os.umask(before)
-            self._inode = os.stat(name, dir_fd=directory, follow_symlinks=False).st_ino
+            self._file = _identify_file(directory, name)
         sock.listen(BACKLOG)
 
     def restore(self) -> None:
@@ -309,8 +309,14 @@ class UnixListener(ListeningSocket):
         """Close the socket, and remove its path unless another file has replaced it."""
         self.socket.close()
         with suppress(OSError), containing_directory(self.path) as (directory, name):
-            if os.stat(name, dir_fd=directory, follow_symlinks=False).st_ino == self._inode:
+            if _identify_file(directory, name) == self._file:
                 os.unlink(name, dir_fd=directory)
+
+
+def _identify_file(directory: Directory, name: str) -> tuple[int, int]:
+    # Once our socket is closed, the next agent may replace its file, and ext4 then reuses the inode number.
+    status = os.stat(name, dir_fd=directory, follow_symlinks=False)
+    return status.st_ino, status.st_mtime_ns
 
 
 def _remove_abandoned(path: str, directory: Directory, name: str) -> None:

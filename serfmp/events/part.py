@@ -80,8 +80,11 @@ class WorkerPart:
         """Return the events, such as `value:KEY`, that a handler missed because of cancelled runs."""
         return []
 
+    def wind_down(self) -> None:
+        """Begin no new work, because the agent is about to stop. This can be called more than once."""
+
     def stop(self) -> None:
-        """Stop starting new work, because the agent is shutting down."""
+        """End the work that continued after `wind_down`, because the agent is shutting down."""
 
     @property
     def is_saving(self) -> bool:

@@ -34,7 +34,7 @@ from serfmp.detector.effects import (
     SendPacket,
     StoreState,
 )
-from serfmp.detector.journal import Changes, Recovered
+from serfmp.detector.journal import Changes, Recovered, Resumed
 from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS, CoreConfig
 from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged, UserEventReceived
@@ -98,6 +98,8 @@ class SimulatedHost:
         """
         self.snapshot: SnapshotState | None = None
         """The snapshot with which the next agent starts."""
+        self.resumed: Resumed | None = None
+        """What the next agent takes over from one that stopped in order."""
         self.source = ""
         """The address from which the host's packets and connections come, if it is not the advertised one."""
         self.files: dict[str, bytes] = {}
@@ -134,6 +136,9 @@ class SimulatedHost:
         self.generation += 1
         self.silent = False
         self.core = self._create_core(Random(f"{self.cluster.seed} {self.endpoint} {self.life} {self.generation}"))
+        if self.resumed is not None:
+            self.core.resume(self.resumed)
+            self.resumed = None
         self.core.gossip_disconnected(self.now)
         self._connect_after(START)
         for consumer in CONSUMERS:

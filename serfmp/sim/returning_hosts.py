@@ -1,8 +1,8 @@
 """Restarts hosts from their snapshots, and counts the user events that they skip, repeat or run out of order.
 
-Three hosts of six stop, each at its own time, while events are sent. They return within two seconds of each other, and
-join their seed as an agent with `-retry-join` does. The random seed chooses the delay, the loss and the timing. The
-simulated network has no bandwidth, so the counts say nothing about thin links.
+Three hosts of six stop, each at its own time, while events are sent. They return within two seconds of each other,
+resume from their handover, and join their seed as an agent with `-retry-join` does. The random seed chooses the delay,
+the loss and the timing. The simulated network has no bandwidth, so the counts say nothing about thin links.
 
     python -m serfmp.sim.returning_hosts [RUNS]
 """
@@ -20,6 +20,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from serfmp.detector.journal import Resumed
 from serfmp.model.requests import JoinRequest
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.host import SimulatedHost
@@ -54,6 +55,7 @@ class Scenario(Enum):
     STOPPED_SEED = "stopped seed"
     LOST_SEED = "lost seed"
     RESTARTED_SEED = "restarted seed"
+    KILLED = "killed, without a handover"
     CLONES = "clones and a new host"
     MOVED = "moved to another cluster"
 
@@ -120,6 +122,8 @@ class Return:
 
     def _stop(self, host: SimulatedHost) -> None:
         host.snapshot = take_snapshot(host)
+        if self._scenario is not Scenario.KILLED:
+            host.resumed = Resumed(host.running_core.serf.clocks[1], is_recent=True)
         self._ran_before[host] = _find_ran(host)
         self._cluster.crash(host, silent=self._rng.random() < 0.5)
 
@@ -143,6 +147,8 @@ class Return:
             case Scenario.MOVED:
                 for host in cluster.running:
                     cluster.crash(host)
+                for host in self._hosts:
+                    host.resumed = Resumed(0, is_recent=True)  # as the supervisor decides when all seeds have changed
                 self._seed, self._sender = cluster.add("other-seed"), cluster.add("other-sender")
                 cluster.join(self._sender, self._seed)
                 restart(self._hosts.pop(), self._seed)  # the others find this old peer there
