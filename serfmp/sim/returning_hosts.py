@@ -143,6 +143,7 @@ class Return:
                 cluster.crash(new)
                 cluster.move(namesake)
                 clone.snapshot = self._hosts[1].snapshot
+                namesake.resumed = None  # the supervisor discards a handover whose snapshot was copied
                 self._hosts = [clone, new, namesake]
             case Scenario.MOVED:
                 for host in cluster.running:

@@ -45,12 +45,15 @@ class Agent(VirtualTime, LogHub):
         LogHub.__init__(self)
         self.steps, self.answers = [], True
         self.children = {role: ScriptedProcess(role, self) for role in ROLES}
-        self.shutdown = Shutdown(self.loop, list(self.children.values()), self, self._ask)
+        self.shutdown = Shutdown(self.loop, list(self.children.values()), self, self._ask, self._hand_over)
 
     def _ask(self, _name, request, on_answer):
         self.steps.append(type(request).__name__)
         if self.answers:
             self.loop.call_soon(lambda: on_answer(None, ""))
+
+    def _hand_over(self):
+        self.steps.append("handover")
 
     def end(self):
         self.steps.append("end of log")
@@ -77,9 +80,19 @@ def test_rpc_and_handlers_stop_first_and_the_logger_last(agent, may_return):
     assert agent.steps == [
         *["ShutdownRequest", "rpc", "mdns", "worker-0", "FlushRequest"],
         *["RestartRequest"] * may_return,
-        *["gossip", "detector", "discovery", "end of log", "logger"],
+        *["gossip", "detector", "discovery", "handover", "end of log", "logger"],
     ]
     assert [line.text for line in agent.recent] == ["shutdown complete"]
+
+
+@pytest.mark.parametrize(("answers", "waited"), [(True, 0), (False, 15)])
+def test_a_restart_waits_for_the_workers_with_rpc_up_and_the_wait_counts_toward_the_grace(agent, answers, waited):
+    agent.answers = answers
+    agent.run(lambda: agent.shutdown.wind_down(lambda: agent.shutdown.begin(SCRIPT_GRACE, may_return=True)))
+    agent.advance(600)
+    assert agent.steps[:3] == ["FinishRuns", "ShutdownRequest", "rpc"]
+    assert agent.children["rpc"].stopped_at == waited
+    assert agent.children["worker"].stop.grace == SCRIPT_GRACE - waited
 
 
 def test_gossip_and_discovery_serve_for_as_long_as_handlers_run(agent):

@@ -1,0 +1,253 @@
+"""What one agent's shared memory hands over to the next agent's, without processes."""
+
+import os
+import shutil
+import stat
+from contextlib import closing
+
+import msgspec
+import pytest
+from msgspec.structs import astuple, replace
+
+from serfmp.agent.handover import AGE_LIMIT, RUNS_SIZE_LIMIT, Handover, WorkerMemory
+from serfmp.config.handlers import parse_handlers
+from serfmp.config.settings import AgentConfig
+from serfmp.detector import plain
+from serfmp.detector.journal import RESUMED, Resumed, SerfMember
+from serfmp.events.handlers.history import Legacy
+from serfmp.events.handlers.invocation import create_cause
+from serfmp.events.handlers.state import FAILING_FOR, Failure
+from serfmp.model.events import UserEventReceived
+from serfmp.model.members import Lifecycle, MemberStatus
+from serfmp.process import table
+from tests.events.pool_rig import create_event
+from tests.harness.virtual_time import START, VirtualTime
+from tests.manual.pages import ROOT
+
+STOPPED_AT = 1_800_000_000.0
+HANDLER = {"name": "deploy", "run": "./deploy --token=secret"}
+
+
+class Agent:
+    """The memory of one agent, `down` seconds after `STOPPED_AT`."""
+
+    def __init__(self, directory, handlers=(HANDLER,), down=0.0, boot="first", **settings):
+        defaults = {"node": "own", "snapshot_path": str(directory / "snapshot"), "retry_join": ("127.0.0.2",)}
+        self.config, self.lines = AgentConfig(**defaults | settings), []
+        self.journal = table.create("journal")
+        self.worker = WorkerMemory("worker-0", 0, table.create("ledger"), parse_handlers(list(handlers)))
+        self._handover = Handover(VirtualTime().loop, self.journal, self._log, lambda: STOPPED_AT + down, lambda: boot)
+        self._handover.take_over(self.config, [self.worker])
+
+    def _log(self, level, text):
+        self.lines.append(f"{level} {text}")
+
+    def close(self):
+        os.close(self.journal)
+        os.close(self.worker.descriptor)
+
+    def stop(self, *, has_started=True):
+        self._handover.hand_over(self.config, [self.worker], has_started=has_started)
+
+    def queue(self, *events):
+        """Record events such as `user:x` in the ledger. Return the ledger, and the first invocation."""
+        ledger = self.worker.open()
+        for one in events:
+            event = create_event(ledger.last_event + 2, *one.split()) if isinstance(one, str) else one
+            ledger.add(event, create_cause(event), ledger.handlers, event.sequence)
+        return ledger, next(iter(ledger.invocations.values()))
+
+    def join(self, *members, lifecycle=Lifecycle.ALIVE):
+        """Write the journal of a detector that has met its peers, and whose event clock is 7."""
+        rows = [(("member", one.name), astuple(one)) for one in members]
+        table.Table(self.journal).write(
+            [("has_met_peer", True), ("clocks", (1, 7, 1)), ("lifecycle", lifecycle.value), *rows]
+        )
+
+    @property
+    def runs(self):
+        return [one.cause.label for one in self.worker.open().invocations.values()]
+
+    @property
+    def failures(self):
+        return {one.event: one.reason for _, one in Legacy.load(self.worker.open()).failures}
+
+    @property
+    def resumed(self):
+        found = dict(table.Table(self.journal).items()).get(RESUMED, {})
+        return msgspec.convert(found, Resumed, builtin_types=(bytes,))
+
+
+@pytest.fixture
+def start(tmp_path, request):
+    (tmp_path / "snapshot").touch()
+
+    def start(*arguments, **options):
+        agent = Agent(tmp_path, *arguments, **options)
+        request.addfinalizer(agent.close)
+        return agent
+
+    return start
+
+
+@pytest.fixture
+def stopped(start):
+    """Return an agent that has stopped with two queued runs."""
+    agent = start()
+    agent.join()
+    agent.queue("user:a", "user:b")
+    agent.stop()
+    return agent
+
+
+def test_only_runs_for_user_events_that_have_not_begun_are_resumed(start):
+    old = start()
+    ledger, first = old.queue("user:begun", "user:a", "query:q", "member-join x", "user:b")
+    ledger.begin(first)
+    late = create_event(ledger.last_event + 1, "user:late")
+    table.Table(old.journal).write([(("event", late.sequence), plain.to_plain(late))])
+    old.stop()
+    new = start()
+    assert new.runs == ["user:a", "user:b", "user:late"]
+    assert new.failures == {"user:begun": "interrupted, because its worker died"}
+
+
+def test_a_retry_keeps_its_attempt_and_the_rest_of_its_pause(start):
+    old = start()
+    ledger, first = old.queue("user:a")
+    ledger.retry(first, START + 30)
+    old.stop()
+    (retry,) = start(down=10).worker.open().invocations.values()
+    assert (retry.attempt, retry.retry_at) == (1, START + 20)
+
+
+@pytest.mark.parametrize(("down", "left"), [(3600, FAILING_FOR - 3600), (-1e6, FAILING_FOR)])
+def test_a_failure_survives_a_boot_and_expires_within_a_day(start, down, left):
+    old = start()
+    Legacy([("deploy", Failure("user:a", "exit status 1", START, START + FAILING_FOR))]).store(old.worker.open())
+    old.stop()
+    ((_, failure),) = Legacy.load(start(down=down, boot="second").worker.open()).failures
+    assert (failure.reason, failure.expires_at) == ("exit status 1", START + left)
+    assert failure.since <= START
+
+
+def test_the_file_is_private_has_no_command_and_is_used_once(start, stopped, tmp_path):
+    path = tmp_path / "snapshot.handover"
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert b"secret" not in path.read_bytes()
+    assert stopped.lines == ["INFO Saved 2 handler runs for the next start"]
+    assert (start().runs, path.exists(), start().runs) == (["user:a", "user:b"], False, [])
+
+
+def test_an_idle_lone_agent_writes_nothing(start, tmp_path):
+    start().stop()
+    assert [path.name for path in tmp_path.iterdir()] == ["snapshot"]
+
+
+@pytest.mark.usefixtures("stopped")
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"boot": "second"}, "the host was rebooted"),
+        ({"down": AGE_LIMIT + 1}, "the agent was down for more than 15 minutes"),
+    ],
+)
+def test_obsolete_runs_become_failures(start, options, reason):
+    new = start(**options)
+    assert (new.runs, new.failures) == ([], dict.fromkeys(("user:a", "user:b"), f"not run, because {reason}"))
+    assert new.lines == [f"WARN Discarding 2 handler runs, because {reason}"]
+
+
+@pytest.mark.usefixtures("stopped")
+def test_failed_starts_keep_the_runs_but_do_not_keep_them_young(start):
+    start(down=500).stop(has_started=False)
+    second = start(down=600)
+    assert (second.runs, second.resumed.event_time) == (["user:a", "user:b"], 7)
+    second.stop(has_started=False)
+    assert start(down=AGE_LIMIT + 1).runs == []
+
+
+@pytest.mark.usefixtures("stopped")
+@pytest.mark.parametrize("is_clone", [True, False])
+def test_nothing_passes_to_a_clone_or_beyond_another_user_of_the_snapshot(start, tmp_path, is_clone):
+    if not is_clone:
+        os.utime(tmp_path / "snapshot", (1, 1))
+    new = start(node="clone" if is_clone else "own")
+    assert (new.runs, new.failures, new.resumed) == ([], {}, Resumed())
+    assert new.lines == ["WARN Discarding 2 handler runs that belong to another node or snapshot"]
+
+
+@pytest.mark.usefixtures("stopped")
+def test_runs_that_no_handler_takes_are_logged(start):
+    new = start([HANDLER | {"on": ["user:b"]}])
+    assert new.runs == ["user:b"]
+    assert new.lines[0] == "WARN Discarding 1 handler run of 'deploy' that no configured handler takes"
+
+
+@pytest.mark.usefixtures("stopped")
+def test_a_damaged_file_resumes_nothing(start, tmp_path):
+    path = tmp_path / "snapshot.handover"
+    path.write_bytes(path.read_bytes()[:-1])
+    new = start()
+    assert (new.runs, path.exists()) == ([], False)
+    assert new.lines[0].startswith("ERR Cannot resume the handler runs of the previous agent")
+
+
+def test_the_oldest_runs_of_an_oversized_queue_become_failures(start):
+    old, payload = start(), bytes(RUNS_SIZE_LIMIT // 3)
+    old.queue(*(UserEventReceived(number, number, f"e{number}", payload, False) for number in range(3)))
+    old.stop()
+    new = start()
+    assert new.runs == ["user:e1", "user:e2"]
+    assert new.failures == {"user:e0": "not run, because the queue was too large to save"}
+
+
+@pytest.mark.parametrize(("path", "cause"), [("", "neither a snapshot nor"), ("snapshot/below", "cannot write")])
+def test_runs_that_cannot_be_saved_are_logged(start, tmp_path, path, cause):
+    old = start()
+    old.config = replace(old.config, snapshot_path=path and str(tmp_path / path))
+    old.queue("user:a")
+    old.stop()
+    assert old.lines[-1].startswith("WARN Abandoning 1 handler run: ")
+    assert cause in old.lines[-1]
+
+
+@pytest.mark.parametrize(
+    ("lifecycle", "before", "after", "event_time"),
+    [
+        (Lifecycle.ALIVE, {}, {}, 7),
+        (Lifecycle.ALIVE, {}, {"retry_join": ("127.0.0.2", "127.0.0.3")}, 7),
+        (Lifecycle.ALIVE, {}, {"retry_join": ("127.0.0.3",)}, 0),
+        (Lifecycle.LEFT, {}, {}, 0),
+        (Lifecycle.LEFT, {"rejoin_after_leave": True}, {}, 7),
+    ],
+)
+def test_the_event_clock_continues_only_in_the_same_cluster(start, lifecycle, before, after, event_time):
+    old = start(**before)
+    old.join(SerfMember("peer"), lifecycle=lifecycle)
+    old.stop()
+    assert start(**after).resumed.event_time == event_time
+
+
+def test_a_member_whose_leave_was_not_handled_is_saved_as_alive(start):
+    old = start()
+    old.join(SerfMember("own"), SerfMember("a"), *(SerfMember(name, status=MemberStatus.LEFT) for name in "bc"))
+    old.queue("member-leave b")
+    old.stop()
+    assert start().resumed.members == [SerfMember("a"), SerfMember("b")]
+
+
+def test_the_recorded_files_of_format_1_are_read(tmp_path):
+    """Never change them: add a folder for a new format."""
+    stored = shutil.copytree(ROOT / "tests/data/handover-1/stopped", tmp_path / "stopped")
+    (stored / "snapshot").touch()
+    os.utime(stored / "snapshot", (STOPPED_AT, STOPPED_AT))
+    with closing(Agent(stored)) as agent:
+        ledger = agent.worker.open()
+        runs = [(one.event.name, one.event.payload, one.attempt) for one in ledger.invocations.values()]
+        assert runs == [("deploy", b"v2", 1), ("deploy", b"v3", 0)]
+        assert agent.failures == {"user:deploy": "exit status 1"}
+        assert Legacy.load(ledger).stopped_jobs == {"deploy": "value-0123456789ab"}
+        assert agent.resumed == Resumed(7, True, [SerfMember("peer", bytes([127, 0, 0, 2]), 7946)])
+    with closing(Agent(shutil.copytree(ROOT / "tests/data/handover-1/killed", tmp_path / "killed"))) as agent:
+        assert [*agent.failures] == ["user:deploy"]

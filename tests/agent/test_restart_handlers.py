@@ -1,0 +1,165 @@
+"""What the handlers of a real agent get through a restart, a kill and a stop."""
+
+import json
+import signal
+
+import pytest
+
+from serfmp.client import Client
+from tests.agent.test_values import start as start_with_values
+from tests.agent.test_values import write
+from tests.events.stage import process_is_there
+from tests.harness import eventually
+from tests.harness.commands import run_command
+
+pytestmark = pytest.mark.integration
+
+DEADLINE_S = 60.0
+UNIT = {"SERFMP_RESTART_ON_SIGTERM": "1"}
+
+
+class Host:
+    """Starts agents with one name, address and snapshot. Their handler for `user:deploy` waits while `hold` exists."""
+
+    def __init__(self, launch, directory):
+        self._launch, self._directory, self._addresses = launch, directory, {}
+        self.hold = directory / "hold"
+        self.hold.touch()
+        wait = "while [ -e hold ]; do sleep 0.05; done"
+        self.deploy = f"user:deploy=cd {directory}; v=$(cat); echo $v >> began; {wait}; echo $v >> done"
+
+    def start(self, *handlers, extra=(), **options):
+        extra = [f"-snapshot={self._directory}/snapshot", *extra]
+        agent = self._launch.serfmp("a", handlers=[self.deploy, *handlers], extra=extra, **self._addresses, **options)
+        self._addresses = {"bind": agent.bind, "rpc": agent.options.rpc}
+        return agent
+
+    def read(self, name):
+        path = self._directory / name
+        return path.read_text().split() if path.exists() else []
+
+    def wait_for(self, name, word):
+        eventually(lambda: word in self.read(name), DEADLINE_S, f"{name} has {word}")
+
+
+@pytest.fixture
+def host(launch, tmp_path):
+    return Host(launch, tmp_path)
+
+
+def read_first_handler(agent):
+    with Client(str(agent.options.rpc)) as client:
+        return client.handlers()[0]
+
+
+def stop(agent, number=signal.SIGTERM):
+    agent.signal(number)
+    return agent.wait_exit(DEADLINE_S)
+
+
+@pytest.mark.smoke
+def test_a_restart_finishes_the_running_deploy_and_then_runs_all_others_in_order(launch, host):
+    peer = launch.serfmp("peer")
+    old = host.start(join=[peer], env=UNIT)
+    peer.wait_statuses({"a": "alive", "peer": "alive"}, DEADLINE_S)
+    old.event("deploy", b"running")
+    old.event("deploy", b"queued")
+    host.wait_for("began", "running")
+    old.signal(signal.SIGTERM)
+    old.wait_log("before the restart", DEADLINE_S)
+    old.event("deploy", b"meanwhile")
+    host.hold.unlink()
+    assert old.wait_exit(DEADLINE_S) == 75
+    assert host.read("done") == ["running"]
+    with Client(str(peer.options.rpc)) as client:
+        eventually(lambda: client.stats()["serf"]["event_time"] == "4", DEADLINE_S, "the peer has all events")
+    peer.event("deploy", b"missed")
+    new = host.start(join=[peer], env=UNIT)
+    host.wait_for("done", "missed")
+    assert host.read("began") == host.read("done") == ["running", "queued", "meanwhile", "missed"]
+    assert read_first_handler(new).state == "ok"
+
+
+def test_a_second_signal_ends_the_wait_and_the_stopped_deploy_has_failed(host):
+    old = host.start(env=UNIT, extra=["-script-grace=0s"])
+    old.event("deploy", b"v1")
+    host.wait_for("began", "v1")
+    old.signal(signal.SIGTERM)
+    old.wait_log("before the restart", DEADLINE_S)
+    eventually(lambda: old.signal(signal.SIGTERM) or "requesting serf shutdown" in old.log(), 10, "the wait ends")
+    assert old.wait_exit(DEADLINE_S) == 75
+    assert read_first_handler(host.start()).state == "failing"
+    assert host.read("began") == ["v1"]
+
+
+def test_an_event_that_is_being_coalesced_survives_a_stop(host, tmp_path):
+    (tmp_path / "slow.json").write_text(json.dumps({"coalesce_period": "1m", "quiescent_period": "1m"}))
+    old = host.start(extra=[f"-config-file={tmp_path}/slow.json"])
+    old.event("deploy", b"v1", coalesce=True)
+    stop(old)
+    assert host.read("began") == []
+    host.start()
+    host.wait_for("began", "v1")
+
+
+def test_handlers_learn_who_left_while_their_agent_was_down(launch, host, tmp_path):
+    seed = launch.serfmp("seed")
+    leaver = launch.serfmp("leaver", join=[seed])
+    handler = f"member-leave=cut -f1 >> {tmp_path}/left"
+    old = host.start(handler, join=[seed])
+    old.wait_statuses(dict.fromkeys(("a", "seed", "leaver"), "alive"), DEADLINE_S)
+    stop(old)
+    leaver.leave()
+    eventually(lambda: seed.statuses()["leaver"] == "left", DEADLINE_S, "the seed has seen the leave")
+    host.start(handler, join=[seed])
+    host.wait_for("left", "leaver")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("is_finished", "state"), [(False, "failing"), (True, "ok")])
+def test_a_handler_is_failing_after_a_kill_if_it_had_a_backlog(host, tmp_path, is_finished, state):
+    def is_marked():
+        return any(not path.suffix for path in tmp_path.glob("snapshot.backlog/handler-*"))
+
+    old = host.start()
+    old.event("deploy", b"v1")
+    old.event("deploy", b"v2")
+    eventually(is_marked, DEADLINE_S, "the backlog is marked")
+    if is_finished:
+        host.hold.unlink()
+        eventually(lambda: not is_marked(), DEADLINE_S, "the mark is removed")
+    children = [pid for pids in old.pids_by_role().values() for pid in pids]
+    stop(old, signal.SIGKILL)
+    eventually(lambda: not any(map(process_is_there, children)), DEADLINE_S, "all processes have exited")
+    new = host.start()
+    assert read_first_handler(new).state == state
+    assert not (tmp_path / "snapshot.backlog").exists()
+
+
+def test_an_agent_that_only_waits_for_its_handlers_refuses_their_calls_instead_of_hanging(host, tmp_path):
+    agent = host.start(extra=["-script-grace=10m", f"-control-socket={tmp_path}/control"])
+    run_command(agent, "event", f"-rpc-addr=unix://{tmp_path}/control", "-coalesce=false", "deploy", "v1")
+    host.wait_for("began", "v1")
+    agent.signal(signal.SIGTERM)
+    eventually(lambda: "rpc" not in agent.pids_by_role(), DEADLINE_S, "rpc has exited")
+    for address in (agent.options.rpc, f"unix://{tmp_path}/control"):
+        assert "connection refused" in run_command(agent, "members", f"-rpc-addr={address}").stderr
+    host.hold.unlink()
+    agent.wait_exit(DEADLINE_S)
+    assert host.read("done") == ["v1"]
+
+
+def test_a_value_handler_that_restarts_its_agent_runs_twice_and_not_forever(launch, tmp_path):
+    runs = tmp_path / "runs"
+    wait = "[ $SERF_VALUE_KEY = other ] || { sleep 600 & wait; }"
+    handlers = [f"value=trap 'exit 0' TERM; echo $SERF_VALUE_KEY >> {runs}; {wait}"]
+    runs.touch()
+    for count in (1, 2):
+        agent = start_with_values(launch, tmp_path, "a", "-script-grace=0s", handlers=handlers)
+        if count == 1:
+            write(agent, "restart", b"")
+        eventually(lambda count=count: len(runs.read_text().split()) == count, DEADLINE_S, "the handler runs")
+        stop(agent)
+    write(start_with_values(launch, tmp_path, "a", handlers=handlers), "other", b"")
+    eventually(lambda: "other" in runs.read_text(), DEADLINE_S, "the next value is applied")
+    assert runs.read_text().split() == ["restart", "restart", "other"]
