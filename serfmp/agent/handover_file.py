@@ -63,6 +63,8 @@ class HandoverFile(msgspec.Struct):
     """Digests, because a seed can be a command with a secret."""
     event_time: int = 0
     """The event clock; 0 if the next agent must not continue from it."""
+    stragglers: tuple[int, list[tuple[int, int]]] | None = None
+    """The fields of `Stragglers`."""
     members: list[SavedMember] = []
     handlers: list[Traits] = []
     runs: list[SavedRun] = []

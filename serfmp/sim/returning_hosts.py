@@ -20,7 +20,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from serfmp.detector.journal import Resumed
+from serfmp.detector.journal import Recovered, Resumed
+from serfmp.detector.serf.stragglers import find_stragglers
 from serfmp.model.requests import JoinRequest
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.host import SimulatedHost
@@ -66,6 +67,12 @@ def take_snapshot(host: SimulatedHost) -> SnapshotState:
     alive = {row.name: join_host_port(to_text(row.address), row.port) for row in serf.members if row.is_there}
     clock, event_clock, query_clock = serf.clocks
     return SnapshotState(alive, clock - 1, event_clock - 1, query_clock - 1)
+
+
+def take_handover(host: SimulatedHost) -> Resumed:
+    """Return what a running agent would leave for the next detector, if it stopped now and started again soon."""
+    journal = Recovered.read(host.saved.items())
+    return Resumed(journal.clocks[1], is_recent=True, stragglers=find_stragglers(journal, host.now))
 
 
 def restart(host: SimulatedHost, seed: SimulatedHost) -> None:
@@ -123,7 +130,7 @@ class Return:
     def _stop(self, host: SimulatedHost) -> None:
         host.snapshot = take_snapshot(host)
         if self._scenario is not Scenario.KILLED:
-            host.resumed = Resumed(host.running_core.serf.clocks[1], is_recent=True)
+            host.resumed = take_handover(host)
         self._ran_before[host] = _find_ran(host)
         self._cluster.crash(host, silent=self._rng.random() < 0.5)
 

@@ -13,7 +13,7 @@ from serfmp.agent.handover import AGE_LIMIT, RUNS_SIZE_LIMIT, Handover, WorkerMe
 from serfmp.config.handlers import parse_handlers
 from serfmp.config.settings import AgentConfig
 from serfmp.detector import plain
-from serfmp.detector.journal import RESUMED, Resumed, SerfMember
+from serfmp.detector.journal import RESUMED, KnownEvent, Resumed, SerfMember, Stragglers
 from serfmp.events.handlers.history import Legacy
 from serfmp.events.handlers.invocation import create_cause
 from serfmp.events.handlers.state import FAILING_FOR, Failure
@@ -26,6 +26,8 @@ from tests.manual.pages import ROOT
 
 STOPPED_AT = 1_800_000_000.0
 HANDLER = {"name": "deploy", "run": "./deploy --token=secret"}
+LAST_EVENT = KnownEvent(6, "deploy", b"v3", coalesce=False, own=False, time=START)
+STRAGGLERS = Stragglers(5, [LAST_EVENT.digest])
 
 
 class Agent:
@@ -63,6 +65,9 @@ class Agent:
         table.Table(self.journal).write(
             [("has_met_peer", True), ("clocks", (1, 7, 1)), ("lifecycle", lifecycle.value), *rows]
         )
+
+    def receive(self, *events):
+        table.Table(self.journal).write([(("known_event", one.ltime, 0), astuple(one)) for one in events])
 
     @property
     def runs(self):
@@ -229,6 +234,14 @@ def test_the_event_clock_continues_only_in_the_same_cluster(start, lifecycle, be
     assert start(**after).resumed.event_time == event_time
 
 
+def test_the_next_agent_may_accept_the_lamport_times_of_the_last_seconds(start):
+    old = start()
+    old.join()
+    old.receive(replace(LAST_EVENT, ltime=4, time=START - 60), LAST_EVENT)
+    old.stop()
+    assert start().resumed.stragglers == STRAGGLERS
+
+
 def test_a_member_whose_leave_was_not_handled_is_saved_as_alive(start):
     old = start()
     old.join(SerfMember("own"), SerfMember("a"), *(SerfMember(name, status=MemberStatus.LEFT) for name in "bc"))
@@ -248,6 +261,6 @@ def test_the_recorded_files_of_format_1_are_read(tmp_path):
         assert runs == [("deploy", b"v2", 1), ("deploy", b"v3", 0)]
         assert agent.failures == {"user:deploy": "exit status 1"}
         assert Legacy.load(ledger).stopped_jobs == {"deploy": "value-0123456789ab"}
-        assert agent.resumed == Resumed(7, True, [SerfMember("peer", bytes([127, 0, 0, 2]), 7946)])
+        assert agent.resumed == Resumed(7, True, [SerfMember("peer", bytes([127, 0, 0, 2]), 7946)], STRAGGLERS)
     with closing(Agent(shutil.copytree(ROOT / "tests/data/handover-1/killed", tmp_path / "killed"))) as agent:
         assert [*agent.failures] == ["user:deploy"]

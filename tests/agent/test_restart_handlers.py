@@ -143,7 +143,7 @@ def test_an_agent_that_only_waits_for_its_handlers_refuses_their_calls_instead_o
     agent.signal(signal.SIGTERM)
     eventually(lambda: "rpc" not in agent.pids_by_role(), DEADLINE_S, "rpc has exited")
     for address in (agent.options.rpc, f"unix://{tmp_path}/control"):
-        assert "connection refused" in run_command(agent, "members", f"-rpc-addr={address}").stderr
+        assert "connection refused" in run_command(agent, "members", f"-rpc-addr={address}").stdout
     host.hold.unlink()
     agent.wait_exit(DEADLINE_S)
     assert host.read("done") == ["v1"]

@@ -21,18 +21,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from zlib import crc32
 
 from serfmp.detector.journal import KnownEvent
 from serfmp.detector.serf.user_events import UserEvents
 from serfmp.detector.swim.context import AS_IN_SERF, Context, EventContent
 from serfmp.wire.serf_state import HASHES_LIMIT, EventSlot, KnownEvents, PushPullState
-
-
-def _hash(event: KnownEvent) -> tuple[int, int]:
-    """Return an event's Lamport time and checksum. CRC-32 is enough, because few events share a Lamport time."""
-    name = event.name.encode(errors="surrogateescape")
-    return event.ltime, crc32(event.payload, crc32(name, len(name)))
 
 
 class EventSync:
@@ -52,8 +45,12 @@ class EventSync:
         """Return the events and the hashes for a push/pull message."""
         if content.has_hashes:
             recent = self._find_events(self._events.first_recent)
-            if len(recent) <= HASHES_LIMIT:
-                return (), KnownEvents(self._events.ring.minimum, self._first_offered, tuple(map(_hash, recent)))
+            first, offered, hashes = self._events.ring.minimum, self._first_offered, [one.digest for one in recent]
+            if late := self._events.stragglers:  # it wants those too, but cannot supply the handled ones
+                handled = [digest for digest in late.handled if digest[0] >= self._events.first_recent]
+                first, offered, hashes = late.first, max(first, offered), handled + hashes
+            if len(hashes) <= HASHES_LIMIT:
+                return (), KnownEvents(first, offered, tuple(hashes))
         elif not content.has_events:
             return (), None
         slots = self._events.slots(content.first_event)
@@ -67,7 +64,7 @@ class EventSync:
         if known is None:
             return EventContent(has_events=request.lacks_events is not False)
         theirs = set(known.hashes)
-        peer_lacks = any(_hash(event) not in theirs for event in self._find_offered(known.first_wanted))
+        peer_lacks = any(event.digest not in theirs for event in self._find_offered(known.first_wanted))
         return EventContent(has_events=peer_lacks, lacks_events=self.lacks_one_of(known))
 
     def lacks_one_of(self, known: KnownEvents) -> bool:
@@ -75,7 +72,7 @@ class EventSync:
         first = max(known.first_offered, self._events.ring.first_accepted)
         wanted = {(ltime, checksum) for ltime, checksum in known.hashes if ltime >= first}
         times = {ltime for ltime, _ in wanted}
-        held = (_hash(event) for event in self._events.ring.messages() if event.ltime in times)
+        held = (event.digest for event in self._events.ring.messages() if event.ltime in times)
         return bool(wanted.difference(held))
 
     def find_gap(self, answer: PushPullState) -> float:

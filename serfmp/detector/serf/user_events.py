@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from serfmp.detector.effects import Endpoint
-from serfmp.detector.journal import KnownEvent, Recovered
+from serfmp.detector.journal import KnownEvent, Recovered, Stragglers
 from serfmp.detector.serf.backpressure import Backpressure
 from serfmp.detector.serf.clock import LamportClock, MessageRing
 from serfmp.detector.serf.coalescing import Coalescing
@@ -22,7 +22,7 @@ from serfmp.errors import UserError
 from serfmp.model.core_config import USER_EVENT_SIZE_CAP
 from serfmp.wire.messages import User, encode
 from serfmp.wire.serf_messages import UserEvent, encode_serf
-from serfmp.wire.serf_state import EventSlot
+from serfmp.wire.serf_state import HASHES_LIMIT, EventSlot
 
 OWN_REPEAT_PERIOD: Final = 10.0
 """When the detector or gossip process restarts, this node rebroadcasts its own events up to this many seconds old."""
@@ -53,6 +53,8 @@ class UserEvents:
         self.ring: MessageRing[KnownEvent] = MessageRing(
             context, "event", clock, context.config.event_buffer, saved.event_minimum
         )
+        self.stragglers: Stragglers | None = None
+        """The events below the ring's minimum that are accepted, while a restarted node catches up."""
         self.ring.restore(saved.known_event)
         self.repeat_gossip()
 
@@ -89,11 +91,20 @@ class UserEvents:
             context.count("serfmp.event.refused")
             return False
         known = KnownEvent(event.ltime, event.name, event.payload, event.coalesce, own, context.now)
-        if not self.ring.add(known, event.name):
+        if not (self.ring.add(known, event.name) or self._take_straggler(known)):
             return False
         context.count("serf.events")
         context.count(f"serf.events.{event.name}")
         self._coalescing.user_event(known)
+        return True
+
+    def _take_straggler(self, event: KnownEvent) -> bool:
+        late = self.stragglers
+        if late is None or not late.first <= event.ltime < self.ring.minimum or event.digest in late.handled:
+            return False
+        if len(late.handled) >= HASHES_LIMIT:
+            return False
+        late.handled.append(event.digest)
         return True
 
     def _broadcast(self, encoded: bytes, sender: Endpoint | None = None, *, own: bool) -> None:

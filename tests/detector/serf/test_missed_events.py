@@ -6,7 +6,9 @@ import pytest
 
 from serfmp.sim.cluster import Cluster
 from serfmp.sim.network import Conditions
-from serfmp.sim.returning_hosts import restart, take_snapshot
+from serfmp.sim.returning_hosts import restart, take_handover, take_snapshot
+from serfmp.wire.messages import User
+from serfmp.wire.serf_messages import UserEvent, encode_serf
 
 
 def miss(count, delay=0.1):
@@ -33,6 +35,24 @@ def test_a_distant_host_warns_once_of_the_events_that_it_skips(count, expected):
     restart(host, seed)
     cluster.run(60)
     assert (host.user_events(), warnings(host)) == ([], expected)
+
+
+@pytest.mark.parametrize("overtaking", [1, 2], ids=["same Lamport time", "later Lamport time"])
+def test_an_event_that_was_overtaken_at_the_stop_runs_once_after_the_restart(overtaking):
+    cluster = Cluster(1)
+    seed, _, host = cluster.add_joined(3)
+    cluster.run(2)
+    ltime = host.running_core.serf.clocks[1]
+    early = User(encode_serf(UserEvent(ltime + overtaking - 1, "early", b"", False)))
+    cluster.forge(host, early)
+    host.snapshot, host.resumed = take_snapshot(host), take_handover(host)
+    cluster.crash(host)
+    cluster.forge(seed, User(encode_serf(UserEvent(ltime, "overtaken", b"", False))))
+    cluster.forge(seed, early)
+    cluster.run(10)
+    restart(host, seed)
+    cluster.run(60)
+    assert (host.user_events(), warnings(host)) == ([("overtaken", b"")], [])
 
 
 def test_a_nearby_host_catches_up_and_does_not_warn_when_it_joins_another_cluster():
