@@ -51,10 +51,10 @@ def test_queued_events_are_handled_by_the_handlers_of_their_time(launch: Launche
     changes = "handler added: b", "handler removed: a", "log_level: INFO → DEBUG"
     reload(agent, *(f"==> Reloaded: {change}" for change in changes))
     agent.event("e3")
-    eventually(lambda: lines(seen) == ["new-e3"], DEADLINE_S, "the new handler runs")
+    agent.wait_log("Received event: user-event: e3", DEADLINE_S)
     gate.touch()
     eventually(lambda: len(lines(seen)) == 3, DEADLINE_S, "what waited runs as it was")
-    assert lines(seen) == ["new-e3", "old-e1", "old-e2"]
+    assert lines(seen) == ["old-e1", "old-e2", "new-e3"]
     assert agent.client().stats()["event_handlers"] == {"user:": "b"}
     agent.wait_log("[DEBUG]", DEADLINE_S)
 

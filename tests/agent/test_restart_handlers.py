@@ -102,6 +102,23 @@ def test_an_event_that_is_being_coalesced_survives_a_stop(host, tmp_path):
     host.wait_for("began", "v1")
 
 
+def test_an_edited_handler_stays_behind_its_queue_at_a_reload(launch, host, tmp_path):
+    file = tmp_path / "agent.json"
+    file.write_text(json.dumps({"event_handlers": [host.deploy, "user:other=true"]}))
+    agent = launch.serfmp("a", extra=[f"-config-file={file}"])
+    agent.event("deploy", b"v1")
+    host.wait_for("began", "v1")
+    # In this order, a new assignment would give each handler the other one's worker.
+    file.write_text(json.dumps({"event_handlers": ["user:other=true; true", f"user:deploy=cat >> {tmp_path}/done"]}))
+    assert run_command(agent, "reload").returncode == 0
+    agent.event("deploy", b"v2")
+    with Client(str(agent.options.rpc)) as client:
+        eventually(lambda: any(row.queued for row in client.handlers()), DEADLINE_S, "v2 is queued")
+    host.hold.unlink()
+    host.wait_for("done", "v2")
+    assert host.read("done") == ["v1", "v2"]
+
+
 def test_handlers_learn_who_left_while_their_agent_was_down(launch, host, tmp_path):
     seed = launch.serfmp("seed")
     leaver = launch.serfmp("leaver", join=[seed])
