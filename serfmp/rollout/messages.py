@@ -538,7 +538,7 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
     """A node's response to a rollout request. It reports only states that are already saved to disk."""
 
     error: str = ""
-    """Why the node rejected the request, as a phrase such as "is stopping". Empty on success."""
+    """Why the node rejected the request, as a phrase such as "has no handler". Empty on success."""
     has_plan: bool = False
     is_ended: bool = False
     status: NodeStatus | None = None

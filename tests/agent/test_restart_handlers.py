@@ -11,6 +11,7 @@ from tests.agent.test_values import write
 from tests.events.stage import process_is_there
 from tests.harness import eventually
 from tests.harness.commands import run_command
+from tests.harness.rollouts import Fleet, finish
 
 pytestmark = pytest.mark.integration
 
@@ -78,6 +79,24 @@ def test_a_restart_finishes_the_running_deploy_and_then_runs_all_others_in_order
     host.wait_for("done", "missed")
     assert host.read("began") == host.read("done") == ["running", "queued", "meanwhile", "missed"]
     assert read_first_handler(new).state == "ok"
+
+
+def test_a_rollout_that_arrives_during_the_wait_runs_on_the_next_agent(launch, host, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet")
+    fleet.add("driver")
+    old = fleet.add("a", env=UNIT, handlers=[host.deploy, f"rollout:deploy=cat >> {tmp_path}/released"])
+    fleet.wait_alive()
+    old.event("deploy", b"busy")
+    host.wait_for("began", "busy")
+    old.signal(signal.SIGTERM)
+    old.wait_log("before the restart", DEADLINE_S)
+    command = fleet.spawn("driver", "deploy", "v1", "-node=a")
+    next(line for line in command.stdout if "a starting" in line)
+    host.hold.unlink()
+    old.wait_exit(DEADLINE_S)
+    assert host.read("released") == []
+    fleet.restart("a")
+    assert (finish(command).returncode, host.read("released")) == (0, ["v1"])
 
 
 def test_a_second_signal_ends_the_wait_and_the_stopped_deploy_has_failed(host):

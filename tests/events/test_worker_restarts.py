@@ -48,6 +48,15 @@ def test_a_restart_waits_for_a_young_run_and_no_handler_begins_another(rig, host
     assert rig.child.lines["INFO"][0].startswith("Waiting up to 15 s before the restart for 'busy'")
 
 
+def test_queries_that_cannot_start_before_the_restart_fail_immediately(rig, host):
+    rig.configure({})
+    rig.fire("query:running", "query:queued")
+    rig.wind_down()
+    rig.fire("query:late")
+    assert [one.reason for one in rig.sent] == [b"the agent is stopping"] * 2
+    assert host.started == ["running"]
+
+
 def test_a_restart_does_not_wait_for_a_run_that_is_a_minute_old(rig):
     rig.configure({})
     rig.fire("user:hung")

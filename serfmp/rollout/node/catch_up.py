@@ -372,6 +372,8 @@ class CatchUp:
         """
         if self._is_driven(release.name):
             return "is waiting for the current rollout to finish"
+        if self._runs.is_stopping:
+            return "is stopping"
         if conflict := self._runs.find_conflict(self._make_task(release)):
             return describe_conflict(conflict)
         if doubt := self._cluster.values_doubt() or (served and self._cluster.view().doubt):
