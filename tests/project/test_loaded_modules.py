@@ -4,6 +4,7 @@
 """
 
 import json
+import re
 import subprocess
 import sys
 
@@ -135,3 +136,15 @@ def test_the_processes_of_an_agent_with_features_share_all_their_modules(launch,
     shared = modules["supervisor"]
     assert {name for own in modules.values() for name in own - shared if not name.startswith("encodings.")} == set()
     assert "_hashlib" not in shared, "it loads a second OpenSSL"
+
+
+@pytest.mark.linux
+def test_an_agent_without_handlers_imports_nothing_for_the_handover(launch, tmp_path):
+    noted = tmp_path / "modules"
+    noted.mkdir()
+    agent = launch.serfmp(
+        "one", extra=[f"-snapshot={tmp_path}/snapshot"], prefix=[sys.executable, "-c", PROGRAM, str(noted)]
+    )
+    assert run_command(agent, "reload").returncode == 0
+    for role, modules in leave_and_read_modules(agent, noted).items():
+        assert not [name for name in modules if re.search("handover|stragglers|succession|backlog", name)], role
