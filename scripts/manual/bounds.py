@@ -69,7 +69,8 @@ HARMLESS: Final = {
         wire.serf_state:MAX_SLOTS wire.stream:MAX_MAP wire.stream:MAX_FIELDS wire.stream:MAX_SHORT_MEMBERS
         wire.stream:MAX_USER_MESSAGE detector.serf.layer:GOSSIP_LIMIT values.value_map:PART_BYTES
         values.value_map:WRITER_LIMIT rollout.worker.part:RESPONSE_LIMIT rollout.messages:DETAIL_LIMIT
-        rollout.messages:NAME_LIMIT rollout.messages:PLAN_LIMIT rollout.steps:QUERY_ROOM""",
+        rollout.messages:NAME_LIMIT rollout.messages:PLAN_LIMIT rollout.steps:QUERY_ROOM
+        values.detector.exchange:FIRST_ROOM""",
     "Buffers and caches below 1 MiB": """
         agent.sockets:BACKLOG detector.host_monitor:WINDOW
         detector.journal:_TAGS_CACHED io.monitor.public_socket:REQUEST_LIMIT

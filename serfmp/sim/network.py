@@ -20,6 +20,8 @@ CONNECT_RETRY: Final = 1.0
 """Seconds until TCP repeats the first packet of a connection, as in Linux."""
 DATA_RETRY: Final = 0.2
 """Seconds before TCP first retransmits lost data, as in Linux on a fast network."""
+FLOW_TIME: Final = 30.0
+"""Seconds for which a stateful firewall admits UDP from a host that was sent a packet (`nf_conntrack_udp_timeout`)."""
 GIVE_UP: Final = 120.0
 """Seconds of TCP retransmission delay after which a message is delivered regardless of packet loss."""
 
@@ -104,6 +106,8 @@ class Network:
         self._scheduler = scheduler
         self.conditions = conditions
         self.cuts: list[Cut] = []
+        self._firewalls: dict[str, dict[str, float]] = {}
+        """For each host with a stateful firewall, the time until which it admits UDP from each other host."""
         self.changed = 0.0
         """Last time at which a link fault began or ended."""
         self.slow: dict[str, float] = {}
@@ -117,7 +121,7 @@ class Network:
         """Return the seconds until each copy of a packet arrives; an empty list if it is lost."""
         conditions, rng = self.conditions, self._rng
         passes = rng.random() >= conditions.loss and all(rng.random() >= cut.loss for cut in self._cuts(source, target))
-        if not passes:
+        if not (passes and self._track_flow(source, target)):
             return []
         delays = [self.delay()]
         if source in self.slow:
@@ -127,6 +131,17 @@ class Network:
         if conditions.duplicate and rng.random() < conditions.duplicate:
             delays.append(self.delay() + rng.uniform(0, conditions.latest))
         return delays
+
+    def _track_flow(self, source: str, target: str) -> bool:
+        """Pass a packet through the stateful firewalls of both hosts, and return whether it is admitted."""
+        now = self._scheduler.now
+        if source in self._firewalls:
+            self._firewalls[source][target] = now + FLOW_TIME
+        if target in self._firewalls:
+            if now >= self._firewalls[target].get(source, now):
+                return False
+            self._firewalls[target][source] = now + FLOW_TIME
+        return True
 
     def streams_pass(self, source: str, target: str) -> bool:
         """Return whether TCP works in both directions."""
@@ -152,7 +167,7 @@ class Network:
 
     def are_linked(self, one: str, other: str) -> bool:
         """Return whether no injected fault affects the links between two hosts."""
-        return not self._cuts(one, other) and not self._cuts(other, one)
+        return not (self._cuts(one, other) or self._cuts(other, one) or self._firewalls.keys() & {one, other})
 
     def refuses(self, source: str, target: str) -> bool:
         """Return whether a firewall refuses packets from one host to another."""
@@ -160,7 +175,7 @@ class Network:
 
     def rule_for_connections(self, source: str, target: str) -> Rule:
         """Return the firewall action that applies when `source` connects to `target`."""
-        if not self.streams_pass(source, target):
+        if not self.streams_pass(source, target) or (target in self._firewalls and target != source):
             return Rule.DROP
         rules = (cut.connections for cut in self._cuts(source, target))
         return next((rule for rule in rules if rule is not Rule.ACCEPT), Rule.ACCEPT)
@@ -183,6 +198,11 @@ class Network:
         loss, refuses = float(udp is Rule.DROP), udp in {Rule.REJECT, Rule.RESET}
         self._add(Cut(frozenset(sources), frozenset(targets), loss, streams=False, refuses=refuses, connections=tcp))
 
+    def deny_inbound(self, host: str) -> None:
+        """Give a host a stateful firewall, such as ufw, that admits only replies to its own packets and connections."""
+        self._firewalls[host] = {}
+        self.changed = self._scheduler.now
+
     def partition(self, one: Collection[str], other: Collection[str]) -> None:
         """Block all traffic between two groups."""
         self.cut(one, other)
@@ -195,4 +215,5 @@ class Network:
     def heal(self) -> None:
         """Remove all partitions, firewalls and other cuts."""
         self.cuts.clear()
+        self._firewalls.clear()
         self.changed = self._scheduler.now

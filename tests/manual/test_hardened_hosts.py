@@ -70,14 +70,11 @@ def join(host, seed, *flags):
     return done
 
 
-def open_after_warning(host, seed, remedy):
-    """Join a closed host, which must be told why it lacks the values, and open its port."""
-    done = join(host, seed)
-    assert done.returncode == 0
-    assert re.search(r"(?m)^Verdict: \d warnings? .*open port 7946 in its firewall", done.stdout)
-    assert "Members cannot connect" in host.journal("serfmp")
-    host.run(find_block(PAGE, remedy))
-    eventually(lambda: "tcp back" not in examine(host)[1], 60, "the warning ends", interval_s=1)
+def share_large_values(*both):
+    """Write a value that does not fit in a packet on each host, and read it on the other."""
+    for writer, reader in both, both[::-1]:
+        writer.run(f"head -c 3000 /dev/urandom | base64 > large; serfmp value set {writer.name} @large -wait")
+        reader.run(f"serfmp value get {writer.name}")
 
 
 @pytest.mark.timeout(900)
@@ -100,13 +97,17 @@ def test_the_tutorial_reaches_a_deploy_behind_ufw_with_a_strict_umask():
         assert (refused.returncode, "every member's firewall" in refused.stdout) == (2, True)
         lb.run(find_block(PAGE, "ufw"))
         web1.run("ufw allow out 7946")
-        open_after_warning(web1, lb, "ufw")
+        assert join(web1, lb).returncode == 0
+        share_large_values(web1, lb)
 
-        web2.run(find_block(PAGE, "ufw"))
+        # The gossip ports of the web servers stay closed until after the deploy.
+        web2.run("umask 027; ufw allow out 7946; apt install -y /root/serfmp.deb")
+        assert "web1: timed out" in join(web2, lb).stdout
+        share_large_values(web1, web2)
         for host in booted:
             host.run(f"ufw allow {tutorial_ports[2 if host is lb else 1]}")
         lb.run(f"ufw allow out {tutorial_ports[1]}")
-        reader.follow("Create a cluster")
+        del reader.unread["Create a cluster"]
         reader.prelude += find_block(PAGE, "umask")
         reader.follow("Run a service")
         reader.follow("Put haproxy in front")
@@ -117,12 +118,14 @@ def test_the_tutorial_reaches_a_deploy_behind_ufw_with_a_strict_umask():
             reader.follow("Change a value")
             await_pages(requests, "v2 on web1", "v2 on web2")
         assert [request for request in requests if request.error] == []
+        assert "tcp" in examine(lb)[1]
+        for host in web1, web2:
+            host.run(find_block(PAGE, "ufw"))
         assert all(examine(host)[0].startswith(("no errors", "no problems")) for host in booted)
-        assert "Members cannot connect" not in lb.journal("serfmp") + web2.journal("serfmp")
 
 
 @pytest.mark.timeout(600)
-def test_the_commands_for_firewalld_open_a_seed_and_a_member():
+def test_the_commands_for_firewalld_open_a_seed_to_a_closed_member():
     with hosts("lb", "web1") as booted, printing_logs_of_a_failure(booted):
         lb, web1 = booted
         for host in booted:
@@ -134,8 +137,9 @@ def test_the_commands_for_firewalld_open_a_seed_and_a_member():
         refused = join(web1, lb, "-timeout=3s")
         assert re.search(r"(?s)no route to host.*firewall", refused.stdout)
         lb.run(find_block(PAGE, "firewall-cmd"))
-        open_after_warning(web1, lb, "firewall-cmd")
-        eventually(lambda: "blue" in web1.attempt("serfmp value get color").stdout, 60, "it arrives", interval_s=1)
+        assert join(web1, lb).returncode == 0
+        assert "blue" in web1.run("serfmp value get color")
+        share_large_values(web1, lb)
 
 
 @pytest.mark.timeout(600)

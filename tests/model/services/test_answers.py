@@ -1,6 +1,7 @@
 """Which remembered instances are in an answer, and when an empty answer is allowed."""
 
 import pytest
+from msgspec import structs
 
 from serfmp.model.doubt import LostMember
 from serfmp.model.services.answers import assemble, find_stale
@@ -30,3 +31,8 @@ def test_an_answer_has_a_lost_instance_only_without_a_passing_one(tag, nodes):
     row = LostMember(member("lost", {"svc.web": "80"}), 0.0, False)
     lost = [(row, one) for one in instances_of(row.member)]
     assert [node for node, _ in assemble(instances_of(member("known", {"svc.web": tag})), lost)] == nodes
+
+
+def test_a_restart_does_not_revive_a_dead_member_while_another_was_passing():
+    alive = LostMember(structs.replace(LOST, name="alive"), 0.0, is_fresh=True)
+    assert [one.name for one in find_stale([], [LostMember(LOST, 0.0), alive])] == ["alive"]
