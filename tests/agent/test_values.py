@@ -92,7 +92,8 @@ def test_agents_without_orchestration_log_nothing_about_values(launch, tmp_path)
 def test_no_interface_of_a_new_node_denies_a_key_before_its_join(launch, loopback, tmp_path):
     first, http, nobody = start(launch, tmp_path, "a"), loopback.endpoint(), loopback.endpoint()
     write(first, "deny", b"10.0.0.1")
-    new = start(launch, tmp_path, "b", f"-retry-join={nobody}", f"-http-addr={http}")
+    own = loopback.endpoint(loopback.address())  # only one of the seeds accepts writes before its join
+    new = start(launch, tmp_path, "b", f"-retry-join={own}", f"-retry-join={nobody}", f"-http-addr={http}", bind=own)
     (tmp_path / "rules.j2").write_text("{{ values['deny'] | default('nobody') }}")
     render = "render", "-once", f"-template={tmp_path}/rules.j2:{tmp_path}/rules"
     write(new, "own", b"1")

@@ -52,13 +52,13 @@ class Site:
     def __init__(self, launch, loopback, directory):
         self.launch, self.loopback, self.directory = launch, loopback, directory
 
-    def start(self, *flags):
+    def start(self, *flags, **options):
         self.metrics = self.loopback.endpoint()
         (self.directory / "pool").unlink(missing_ok=True)
         here = f"cd {shlex.quote(str(self.directory))}"
         handlers = [f"service-change:web={here} && cat >new && mv new pool", f"query:deploy={here} && touch deployed"]
         extra = ["-orchestration", f"-state-dir={self.directory}/state", f"-metrics-addr={self.metrics}", *flags]
-        options = {"tags": {"svc.own": "80", "svc.sick": "80:down"}, "handlers": handlers, "env": FAST_PROBES}
+        options |= {"tags": {"svc.own": "80", "svc.sick": "80:down"}, "handlers": handlers, "env": FAST_PROBES}
         self.server = Directory(self.launch.serfmp, self.loopback, "lb", extra=extra, **options)
         self.agent = self.server.agent
 
@@ -81,7 +81,8 @@ class Site:
         self.start()
 
     def joining(self):
-        self.start(f"-retry-join={self.loopback.endpoint()}")
+        own = self.loopback.endpoint(self.loopback.address())  # as one of its seeds, it accepts the desired release
+        self.start(f"-retry-join={own}", f"-retry-join={self.loopback.endpoint()}", bind=own)
 
     def restarted(self):
         """Restart with the last known instances in `state_dir`, and reach no member."""

@@ -111,6 +111,12 @@ class DoubtTracker:
         """The recently failed members that offered services. Empty unless the agent's cluster data may be stale."""
         return {} if self.completeness.doubt is Doubt.NONE else self._offering
 
+    @property
+    def is_outsider(self) -> bool:
+        """Whether the agent has never been in a cluster, and is not among the seeds that would start one."""
+        is_first_host = self._local_status.has_reached_seed or not self._context.config.seeds
+        return self.completeness.doubt is Doubt.JOINING and not (self._had_cluster or is_first_host)
+
     # --- facts --------------------------------------------------------------------------------------------------------
 
     def _note_verdict(self, _name: str, suspected_at: float) -> None:

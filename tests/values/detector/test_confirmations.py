@@ -6,7 +6,7 @@ from serfmp.model.requests import HandledValuesRequest, SetValueRequest
 from serfmp.model.value_status import Goal, ValueState
 from serfmp.values.messages import ValuesConfirm, encode_values
 from serfmp.wire.messages import User
-from tests.values.detector.test_retained import NOBODY, ask, start, wait
+from tests.values.detector.test_retained import add_first_seed, ask, start, wait
 
 
 def write(cluster, host):
@@ -52,7 +52,7 @@ def test_members_that_have_left_do_not_count():
 
 def test_an_agent_that_has_not_joined_is_no_majority():
     cluster, _ = start(1)
-    host = cluster.add("new", seeds=NOBODY)
+    host = add_first_seed(cluster)
     status = wait(cluster, host, write(cluster, host), 1.0)
     assert (status.has_majority, status.doubt) == (False, "the agent has not joined its cluster")
 

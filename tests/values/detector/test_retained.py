@@ -2,11 +2,12 @@
 
 import pytest
 
-from serfmp.model.requests import AwaitValueRequest, SetValueRequest
+from serfmp.model.requests import AwaitValueRequest, JoinRequest, SetValueRequest
 from serfmp.model.value_status import Goal
-from serfmp.sim.cluster import Cluster
+from serfmp.sim.cluster import Cluster, nth_address
 from serfmp.sim.invariants import Invariants
 from serfmp.values.messages import ValuesEntries, encode_values
+from serfmp.wire.address import to_text
 from serfmp.wire.messages import User
 
 NOBODY = ("127.0.0.250",)
@@ -19,6 +20,14 @@ def start(count):
     assert cluster.run_until(cluster.is_whole, 60)
     cluster.run(5)
     return cluster, hosts
+
+
+def add_first_seed(cluster):
+    """Start a host that is one of its own seeds, and reaches no other."""
+    seeds = (to_text(nth_address(len(cluster.hosts))), *NOBODY)
+    host = cluster.add("first seed", seeds=seeds)
+    cluster.request(host, JoinRequest(seeds, replay=False))
+    return host
 
 
 def ask(cluster, host, request):
