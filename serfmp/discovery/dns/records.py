@@ -44,9 +44,12 @@ class Lack(Enum):
 
 
 class RecordSet:
-    """The encoded DNS records that answer one question. `service` is empty unless a service was queried."""
+    """The encoded DNS records that answer one question. `service` is empty unless a service was queried.
 
-    __slots__ = ("_data", "_ends", "_rotates", "_turn", "count", "is_srv", "lack", "service", "size")
+    If the only record is a CNAME, `alias` is its target in wire form.
+    """
+
+    __slots__ = ("_data", "_ends", "_rotates", "_turn", "alias", "count", "is_srv", "lack", "service", "size")
 
     def __init__(
         self,
@@ -57,6 +60,7 @@ class RecordSet:
         service: str = "",
         is_srv: bool = False,
         lack: Lack | None = None,
+        alias: bytes = b"",
     ) -> None:
         # Answers go first: a client can ask for a missing address, but not for a missing instance.
         records = [*answers, *extras]
@@ -68,6 +72,7 @@ class RecordSet:
         self.service = service
         self.is_srv = is_srv
         self.lack = lack
+        self.alias = alias
         self.size = self._ends[self.count]
         """Bytes of all answers, without additional records."""
 
@@ -116,7 +121,7 @@ class RecordEncoder:
             # A name has at most one CNAME, and no address beside it.
             names = [name for one in listings if (name := _encode_host_name(one.own_address))]
             aliases = [dns.encode_record(ASKED_NAME, dns.CNAME, self._ttl, name) for name in names[:1]]
-            return RecordSet(aliases, service=service)
+            return RecordSet(aliases, service=service, alias=b"".join(names[:1]))
         chosen = [address for address in addresses if kind in {dns.ANY, ADDRESS_TYPES[len(address)]}]
         if is_near:
             chosen = chosen[:1]

@@ -49,6 +49,9 @@ CACHE_LIMIT: Final[Annotated[int, Bound("all are dropped, and encoded again when
 )
 """Maximum size in bytes of the cache of services' DNS records."""
 
+ALIASES_FOLLOWED: Final = 8
+"""Maximum length of a chain of CNAME records that the agent follows within its domain."""
+
 _SERVICE_TYPES: Final = {dns.A: "A", dns.AAAA: "AAAA", dns.SRV: "SRV", dns.ANY: "ANY"}
 _INNER_NAMES: Final = (["node"], ["addr"], ["service"], ["near"], ["_tcp"], ["_tcp", "service"], ["_tcp", "near"])
 """Names that exist but have no records. NXDOMAIN would tell a resolver that nothing exists below them (RFC 8020)."""
@@ -113,7 +116,12 @@ class Zone:
         opt = _OPT[question.edns & dns.DNSSEC_OK] if question.size else b""
         if question.size < limit != STREAM_SIZE:
             limit = question.size or dns.PLAIN_SIZE
-        count, extras, body = records.fit(limit - dns.HEADER_SIZE - len(question.section) - len(opt))
+        room = limit - dns.HEADER_SIZE - len(question.section) - len(opt)
+        count, extras, body = records.fit(room)
+        if records.alias and count and question.type in {dns.A, dns.AAAA}:
+            count, body = self._follow_alias(question, records.alias, body, room)
+            if not count:
+                return self._empty_answer(question, dns.SERVFAIL)
         flags = question.flags & ECHOED | RESPONSE | AUTHORITATIVE
         if count < records.count:
             self._counters["serfmp.dns.truncated"] += 1
@@ -125,6 +133,28 @@ class Zone:
         if opt:
             extras += 1
         return HEADER.pack(question.id, flags, 1, count, 0, extras) + question.section + body + opt
+
+    def _follow_alias(self, question: DnsQuestion, alias: bytes, body: bytes, room: int) -> tuple[int, bytes]:
+        """Append to a CNAME record the records of its target, if that is in the domain (RFC 1034, section 4.3.2).
+
+        Stub resolvers and dnsmasq do not ask for the target themselves. Return the number of records and their bytes,
+        or no records if the agent cannot tell whether the target exists.
+        """
+        count, seen = 1, {question.name}
+        while (name := alias.lower()) not in seen and len(seen) <= ALIASES_FOLLOWED and self._is_in_domain(name):
+            seen.add(name)
+            target = self._find(name, question.type)
+            if target is None and not self._catalog.completeness.allows(Claim.NO_DNS_NAME):
+                return 0, b""
+            added, _, records = (target or _NO_RECORDS).fit(room - len(body))
+            if target is None or not added:
+                break
+            # The records have one size, and begin with a pointer to their name. The target's name ends the body.
+            owner = dns.encode_pointer(dns.HEADER_SIZE + len(question.section) + len(body) - len(alias))
+            size = len(records) // added
+            body += b"".join(owner + records[at + len(ASKED_NAME) : at + size] for at in range(0, len(records), size))
+            count, alias = count + added, target.alias
+        return count, body
 
     def _log_cut(self, question: DnsQuestion, records: RecordSet, count: int, limit: int, *, has_flag: bool) -> None:
         self._logged_cuts[records.service].add(question.type)
