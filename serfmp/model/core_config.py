@@ -6,7 +6,7 @@ Durations are seconds. Most values come from settings, which `serfmp.config.buil
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Final
 
 from msgspec import Struct, field
@@ -287,6 +287,8 @@ class CoreConfig(Struct, frozen=True):
     registration: bool = False
     boot: str = ""
     """The host's boot ID, with which files in `state_dir` reveal a reboot."""
+    lacks_address: Callable[[str], bool] | None = None
+    """Returns whether the host has lost an IP address. The service registry calls it only while the agent starts."""
     heartbeat_services: tuple[Registration, ...] = ()
 
     def __repr__(self) -> str:

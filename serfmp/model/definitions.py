@@ -99,6 +99,8 @@ class Registration(msgspec.Struct, frozen=True, array_like=True):
     """Whether this is a configured service with a TTL check, so clients cannot replace or deregister it."""
     has_host_address: bool = False
     """Whether the instance's address belonged to this host at registration."""
+    has_node_address: bool = False
+    """Whether the instance's address was the one that the agent advertised at registration."""
 
 
 class RecordVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -6,8 +6,10 @@ module reads procfs itself, because psutil takes 1.6 MB of memory. Other systems
 
 from __future__ import annotations
 
+import errno
 import os
 import re
+import socket
 import sys
 import time
 from contextlib import suppress
@@ -73,6 +75,16 @@ def is_clock_synchronized() -> bool | None:
     """Return whether a time daemon sets the wall clock, or None if the system does not show it."""
     state = libc.call("adjtimex", libc.buffer(_TIMEX_SIZE)) if BACK_END == "linux" else None
     return None if state is None or state < 0 else state != _TIME_ERROR
+
+
+def lacks_address(address: str) -> bool:
+    """Return whether no interface of the host has this IP address. Return False if the kernel does not say."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.bind((address, 0))
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
 
 
 def boot_id() -> str:
