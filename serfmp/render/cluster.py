@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from itertools import chain
+from typing import Annotated, Final
 
+from serfmp.bound import Bound
 from serfmp.client import AgentError, ClientError, UnsureError
 from serfmp.client.protocol import is_serf
 from serfmp.client.record_calls import StaleServices, stale_services
@@ -19,7 +21,7 @@ from serfmp.model.owned_tags import has_orchestration
 from serfmp.model.services.texts import describe_outdated
 from serfmp.model.values import NEEDS_ORCHESTRATION
 from serfmp.render.filters import Node, ServiceMap, StatusText, TextMap, find_services
-from serfmp.render.plan import HeldError, View
+from serfmp.render.plan import HeldError, SavedMember, View
 from serfmp.render.verdicts import Verdicts, find_usable, guard_services, infer_verdicts, read_verdicts
 from serfmp.text.plurals import first_few
 
@@ -28,6 +30,9 @@ STALE_POLL: Final = 1.0
 
 NAMES_SHOWN: Final = 10
 """Maximum number of members that a log line names per status change, such as joined or failed."""
+
+SAVED_LIMIT: Final[Annotated[int, Bound("none is saved, so the file is held after an agent restart")]] = 256 * 1024
+"""Maximum bytes of members' names, tags and service records that are saved with a rendered file."""
 
 
 class FollowedCluster:
@@ -127,13 +132,19 @@ class FollowedCluster:
         return view, list(self._nodes.values())
 
     def services(
-        self, *, has_file: bool, trusts_new: bool, is_forced: bool, last_usable: frozenset[str] | None
+        self,
+        *,
+        has_file: bool,
+        trusts_new: bool,
+        is_forced: bool,
+        last_usable: frozenset[str] | None,
+        kept: Sequence[tuple[Node, bytes]] = (),
     ) -> ServiceMap:
         """Return the service instances that `fetch_view()` last fetched, for use in a template.
 
         The result raises `HeldError` when a template accesses a service about which the agent lacks reliable data.
         `is_forced` disables this protection, and `trusts_new` disables it for a newly started agent without seeds. See
-        `guard_services` for the other arguments.
+        `guard_services` for the other arguments. The instances of the `kept` members are added.
         """
         is_current, unknown, reason = self._verdicts
         # Only while the view may be stale: otherwise one member whose record never arrives would freeze the file.
@@ -146,7 +157,20 @@ class FollowedCluster:
         if is_current and not unknown and self.usable is None:
             self.usable = find_usable(self._services)
         held = () if is_forced or (is_current and trusts_new) else unknown
-        return guard_services(self._services, held, reason, has_file=has_file, last_usable=last_usable)
+        services = find_services([*kept, *rows]) if kept else self._services
+        return guard_services(services, held, reason, has_file=has_file, last_usable=last_usable)
+
+    def describe_members(self) -> dict[str, SavedMember]:
+        """Return the other members that are alive or last known, in the form in which a file's state saves them."""
+        records, saved, size = self._watch.records, {}, 0
+        alive = (node for name, node in self._nodes.items() if self._statuses[name] == "alive" and name != self._own)
+        for node, record in chain(((node, records.get(node.name, b"")) for node in alive), self.stale):
+            tags = dict(node.tags.items())
+            saved[node.name] = node.address, node.port, tags, record.hex()
+            size += len(f"{node.name}{saved[node.name]}")
+            if size > SAVED_LIMIT:
+                return {}
+        return saved
 
     def _find_unrecorded(self) -> list[str]:
         """Return the live members whose advertised service record has never arrived."""
@@ -193,6 +217,14 @@ class FollowedCluster:
         if changes:
             self._statuses = {name: str.__str__(node.status) for name, node in self._nodes.items()}
             self._has_changed = True
+
+
+def restore_members(saved: Mapping[str, SavedMember]) -> list[tuple[Node, bytes]]:
+    """Return saved members with their service records."""
+    return [
+        (Node(name, address, port, StatusText("alive"), TextMap(tags)), bytes.fromhex(record))
+        for name, (address, port, tags, record) in saved.items()
+    ]
 
 
 def _make_rows(stale: StaleServices) -> list[tuple[Node, bytes]]:

@@ -6,6 +6,7 @@ restores the old files if that fails. There are two guarantees:
 
 1. A member is removed from a file only when it is known to be gone. A restarted agent knows no members until it has
    joined, so `require_complete_view` compares its member list with the list saved at the last render (`RenderState`).
+   Once the agent has joined, the file gets both its members and the saved ones that it has yet to find (`find_kept`).
 2. Every failed update is retried. Before writing a file, the renderer records that a reload is pending (*owed*). That
    flag survives renderer restarts, and is cleared when the reload command succeeds.
 """
@@ -13,10 +14,10 @@ restores the old files if that fails. There are two guarantees:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from random import Random
-from typing import Final, NamedTuple, Protocol
+from typing import Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -38,6 +39,15 @@ This leaves time for one reconnect attempt.
 
 SAME_START: Final = 0.1
 """Tolerance in seconds when comparing agent start times to decide whether the agent has restarted."""
+
+
+_NOT_REDISCOVERED: Final = (
+    "the agent has not yet rediscovered most of its previous members; if they are gone, temporarily set "
+    'join_timeout = "1s" for the template and reload, or restart the renderer with -join-timeout=1s'
+)
+
+SavedMember = tuple[str, int, dict[str, str], Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})*$")]]
+"""A member's address, port and tags, and its service record in hexadecimal."""
 
 
 class View(NamedTuple):
@@ -62,6 +72,8 @@ class View(NamedTuple):
     """Whether rendering may be postponed beyond `join_timeout`, because the agent reports that it has not joined."""
     usable: frozenset[str] | None = None
     """The services with a usable instance; None if the view may be stale, or no template has read the services."""
+    saved: Mapping[str, SavedMember] = {}
+    """The other members that are alive or stale, to save with each file."""
 
     @property
     def has_joined(self) -> bool:
@@ -94,6 +106,8 @@ class RenderState(msgspec.Struct, frozen=True):
 
     `File.remember` does not change this field.
     """
+    saved: dict[str, SavedMember] = {}
+    """What the file was rendered from, for each of the `members`. Empty if that is too large."""
 
 
 class ShellCommand(NamedTuple):
@@ -146,6 +160,8 @@ class Draft(NamedTuple):
     old_serial: int
     new: bytes
     serial: int
+    kept: Collection[str] = ()
+    """The saved members that were rendered although the agent does not list them."""
 
 
 class Schedule:
@@ -236,16 +252,42 @@ def require_complete_view(item: Draft, view: View) -> None:
     if may_be_found and shrinks:
         raise HeldError(f"{path} was not updated: it would shrink, and {JUST_STARTED}")
 
-    if _may_lack_members(item.old, item.new, state, view):
+    if not item.kept and _may_lack_members(item.old, item.new, state, view):
         _wait_for_members(item, view)
+
+
+def find_kept(template: Template, state: RenderState, view: View) -> dict[str, SavedMember]:
+    """Return the saved members to render beside those of a restarted agent, while it may still rediscover them.
+
+    They may be dead, so holding the file instead could keep every working server out of it.
+    """
+    missing = (state.members or frozenset()) - view.statuses.keys()
+    has_rejoined = view.is_joining is False and view.has_joined and abs(view.started - state.started) > SAME_START
+    deadline = min(view.started + template.join_timeout, _joined_at(state, view) + PARTIAL_WAIT)
+    if has_rejoined and view.now < deadline and missing <= state.saved.keys() and _lacks_members(state, view):
+        return {name: state.saved[name] for name in sorted(missing)}
+    return {}
+
+
+def require_settled(drafts: Sequence[Draft]) -> None:
+    """Raise `HeldError` if a file that was just updated still has saved members, so that it is rendered again."""
+    for item in drafts:
+        if item.kept:
+            limit = f"for up to {min(item.template.join_timeout, PARTIAL_WAIT):g}s"
+            raise HeldError(f"{item.file.path} keeps its previous members {limit}: {_NOT_REDISCOVERED}")
+
+
+def _lacks_members(state: RenderState, view: View) -> bool:
+    members = state.members or frozenset()
+    missing = len(members - view.statuses.keys())
+    # An agent that has joined learns nothing of members that went while it was down, so some may be missing.
+    return missing > 0 and bool(view.is_joining or 2 * missing >= len(members))
 
 
 def _may_lack_members(old: bytes, new: bytes, state: RenderState, view: View) -> bool:
     """Return whether a restarted agent may still be missing members that the previous render used."""
     if state.members is not None:
-        missing, known = len(state.members - view.statuses.keys()), len(state.members)
-        # An agent that has joined learns nothing of members that went while it was down, so some may be missing.
-        return missing > 0 and bool(view.is_joining or 2 * missing >= known)
+        return _lacks_members(state, view)
     # Someone else wrote the file, so its members are unknown.
     if view.is_joining is not None:
         return new != old and view.is_joining
@@ -266,11 +308,7 @@ def _wait_for_members(item: Draft, view: View) -> None:
         raise HeldError(f"{path} will not be updated for up to {timeout:g}s (join_timeout): {NOT_JOINED}")
     # The agent may have joined only a seed that has restarted too, and meet the others a moment later.
     if view.now < _joined_at(state, view) + PARTIAL_WAIT:
-        reason = (
-            "the agent has not yet rediscovered most of its previous members; if they are gone, temporarily set "
-            'join_timeout = "1s" for the template and reload, or restart the renderer with -join-timeout=1s'
-        )
-        raise HeldError(f"{path} will not be updated for up to {min(timeout, PARTIAL_WAIT):g}s: {reason}")
+        raise HeldError(f"{path} will not be updated for up to {min(timeout, PARTIAL_WAIT):g}s: {_NOT_REDISCOVERED}")
 
 
 def _joined_at(state: RenderState, view: View) -> float:
@@ -293,6 +331,9 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
             joined_at = _joined_at(state, view) if view.has_joined else None
             item.file.remember(replace(state, held_since=state.held_since or view.now, joined_at=joined_at))
         raise
+    for item in drafts:
+        if item.kept:
+            item.file.remember(replace(item.file.state, joined_at=_joined_at(item.file.state, view)))
     changed = [item for item in drafts if item.new != item.old]
     members = frozenset(name for name, status in view.statuses.items() if status == "alive" and name != view.own)
     members |= view.stale
@@ -305,9 +346,14 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
     if must_reload and (failure := (yield reload)):
         yield from _undo(drafts, reload, failure)
     for item in drafts:
-        usable = item.file.state.usable if view.usable is None else view.usable
-        made = replace(item.file.state, serial=item.serial, members=members, started=view.started, usable=usable)
-        item.file.remember(replace(made, is_owed=False, held_since=None, joined_at=None))
+        state = replace(item.file.state, serial=item.serial, is_owed=False)
+        if not item.kept:  # otherwise the wait continues, for the same members
+            usable = state.usable if view.usable is None else view.usable
+            # Tags that the file does not use cause no disk write.
+            is_same = item.new == item.old and state.saved.keys() == members
+            state = replace(state, members=members, usable=usable, saved=state.saved if is_same else dict(view.saved))
+            state = replace(state, started=view.started, held_since=None, joined_at=None)
+        item.file.remember(state)
     for item in drafts:
         if item.new == item.old and not item.file.has_rights(item.template):
             item.file.write(item.new, item.template)
@@ -393,6 +439,8 @@ class _Installation:
         file, state = item.file, item.file.state
         if item.old is None:
             members: frozenset[str] | None = self._members
+        elif item.kept:
+            members = state.members
         else:
             members = None if state.members is None else state.members | self._members
         file.remember(replace(state, is_owed=self._is_owed, serial=item.serial, members=members))

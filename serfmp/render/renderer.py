@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from enum import Enum
 from functools import cache, partial
+from operator import attrgetter
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -25,10 +26,10 @@ from msgspec.structs import replace
 from serfmp.client import ClientError
 from serfmp.config.template import FILE_POLL, LOAD_ID, Template
 from serfmp.errors import UserError
-from serfmp.render.cluster import FollowedCluster, describe_changes
+from serfmp.render.cluster import FollowedCluster, describe_changes, restore_members
 from serfmp.render.commands import RunningCommand, collect_exits
 from serfmp.render.destination import Destination, LockedError
-from serfmp.render.plan import Draft, HeldError, Schedule, ShellCommand, View, change, draft
+from serfmp.render.plan import Draft, HeldError, Schedule, ShellCommand, View, change, draft, find_kept, require_settled
 from serfmp.render.templates import Source
 from serfmp.system import reload_signal
 from serfmp.system.files import find_rights_fault
@@ -171,6 +172,9 @@ class Renderer:
             drafts = []
             for template, source, file in group.parts:
                 is_late, exists = view.now >= view.started + template.join_timeout, Path(file.path).exists()
+                saved = find_kept(template, file.state, view) if exists else {}
+                kept = restore_members(saved)
+                members = sorted([*nodes, *(node for node, _ in kept)], key=attrgetter("name")) if kept else nodes
                 read_values = partial(values, accepts_old=is_late or not exists)
                 read_services = partial(
                     self._cluster.services,
@@ -178,13 +182,14 @@ class Renderer:
                     trusts_new=is_late or exists or not view.is_unattended,  # `require_complete_view` protects a file
                     is_forced=gives_up and is_late,
                     last_usable=file.state.usable,
+                    kept=kept,
                 )
-                render = partial(source.render, nodes, view.own, read_values=read_values, read_services=read_services)
+                render = partial(source.render, members, view.own, read_values=read_values, read_services=read_services)
                 try:
-                    drafts.append(draft(template, file, render, view.now))
+                    drafts.append(draft(template, file, render, view.now)._replace(kept=saved.keys()))
                 except HeldError as error:
                     raise HeldError(f"{file.path} was not updated: {error}") from None
-        return drafts, view._replace(usable=self._cluster.usable)
+        return drafts, view._replace(usable=self._cluster.usable, saved=self._cluster.describe_members())
 
     def _keep_source(self, template: Template, source: Source, file: Destination) -> Source:
         """Return a `render` handler's template as it was when the agent last started or reloaded.
@@ -355,6 +360,7 @@ class Renderer:
             self._log("INFO", f"{written}: written{', and its service reloaded' if was_reloaded else ''}{changes}")
         elif was_reloaded:
             self._log("INFO", f"{drafts[0].file.path}: ran the reload command")
+        require_settled(drafts)
 
     def _advance(self, group: _Group, failure: str | None) -> None:
         """Continue updating a group of templates until a shell command starts or the update finishes.

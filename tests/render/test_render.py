@@ -205,19 +205,21 @@ def test_a_file_keeps_its_members_until_a_restarted_agent_has_joined(launch, sou
     assert [line.split()[0] for line in out.read_text().splitlines()] == ["second", "web"]
 
 
-def test_the_advice_in_the_log_ends_the_wait_for_missing_members(launch, source, tmp_path) -> None:
+def test_a_file_gains_new_members_and_keeps_missing_ones_until_the_advice_ends_the_wait(
+    launch, source, tmp_path
+) -> None:
     out, settings = tmp_path / "out", tmp_path / "render.toml"
     settings.write_text(f'[[template]]\nsource = "{source}"\ndestination = "{out}"\n')
     old = launch.serfmp("old", tags={"role": "web"})
     assert run_command(launch.serfmp("lb", join=[old]), "render", "-once", f"-config={settings}").returncode == 0
     restarted = launch.serfmp("lb", join=[launch.serfmp("new", tags={"role": "web"})])
     held = run_command(restarted, "render", "-once", f"-config={settings}")
-    assert (held.returncode, out.read_text().split()[0]) == (3, "old")
+    assert (held.returncode, [line.split()[0] for line in out.read_text().splitlines()]) == (3, ["new", "old"])
     with renderer(restarted, f"-config={settings}") as process:
         wait_for_line(process, "not yet rediscovered")
         settings.write_text(settings.read_text() + re.findall(r'join_timeout = "\w+"', held.stderr)[0])
         process.send_signal(signal.SIGHUP)
-        eventually(lambda: out.read_text().startswith("new "), PARTIAL_WAIT / 2, "the file is updated")
+        eventually(lambda: "old" not in out.read_text(), PARTIAL_WAIT / 2, "the file is updated")
 
 
 def test_a_file_of_unknown_origin_waits_for_the_join_unless_a_single_run_has_a_timeout(
