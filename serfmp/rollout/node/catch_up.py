@@ -41,6 +41,7 @@ from serfmp.rollout.messages import (
     ListRuns,
     NodeStatus,
     Place,
+    Reply,
     RolloutPlan,
     RolloutTask,
     RunState,
@@ -339,7 +340,7 @@ class CatchUp:
             may_begin = self._is_spare(release, progress, served, now)
         else:
             # Hosts that return from a partition are behind together. All at once, they would take the service down.
-            may_begin = self._has_turn(release, progress, now, has_failed=has_failed)
+            may_begin = self._has_turn(release, progress, served, now, has_failed=has_failed)
         if may_begin:
             progress.served = served
             self._begin(release, progress, has_failed=has_failed)
@@ -366,7 +367,7 @@ class CatchUp:
                 self._host.drain(last.task, False, lambda _error: None)  # it takes effect even if the disk fails
 
     def _find_blocked_reason(self, release: KeptRelease, served: Collection[str]) -> str:
-        """Return what blocks installing `release`: another rollout, a stale view, or the risk of an outage.
+        """Return what blocks installing `release`: another rollout, stale values, or the risk of an outage.
 
         Return "" if none does. The node may then still have to wait for its turn.
         """
@@ -376,7 +377,7 @@ class CatchUp:
             return "is stopping"
         if conflict := self._runs.find_conflict(self._make_task(release)):
             return describe_conflict(conflict)
-        if doubt := self._cluster.values_doubt() or (served and self._cluster.view().doubt):
+        if doubt := self._cluster.values_doubt():
             return f"is waiting because {doubt}"
         if service := self._find_last_instance(release, served):
             return f"has the last passing instance of {service}, and is waiting for another to pass"
@@ -412,6 +413,9 @@ class CatchUp:
         """Poll the peers, and return whether healthy, up-to-date peers already provide every service in `served`."""
         replies = self._ask_peers(release, progress, now).replies
         progress.is_arriving = progress.round is not None
+        return self._is_served_by(replies, release, served)
+
+    def _is_served_by(self, replies: Mapping[str, Reply], release: KeptRelease, served: Collection[str]) -> bool:
         up_to_date = [
             node
             for node, reply in replies.items()
@@ -420,7 +424,9 @@ class CatchUp:
         ]
         return all(find_serving(self._cluster.view(), service).intersection(up_to_date) for service in served)
 
-    def _has_turn(self, release: KeptRelease, progress: _CatchUpProgress, now: float, *, has_failed: bool) -> bool:
+    def _has_turn(
+        self, release: KeptRelease, progress: _CatchUpProgress, served: Collection[str], now: float, *, has_failed: bool
+    ) -> bool:
         """Ask the peers for their progress, and return whether it is this node's turn to install `release`."""
         if now < progress.ask_at:
             return False
@@ -429,15 +435,20 @@ class CatchUp:
         if progress.round is not None:
             return False
         progress.ahead = blockers = dict(self._find_blockers(release, gather, has_failed=has_failed))
+        # Only the head of the queue must look often. Blockers may all go at once, as when a rollout stops.
+        longest = len(self._cluster.view().members) / RESPONSE_RATE
         if blockers:
             cause = blockers[min(blockers)]
             progress.blocked_reason = (
                 f"is waiting for {names(node for node in blockers if blockers[node] == cause)} ({cause})"
             )
-            # Only the head of the queue must look often. Blockers may all go at once, as when a rollout stops.
-            longest = len(self._cluster.view().members) / RESPONSE_RATE
             pause = min(TURN_PAUSE * (len(blockers) - len(gather.silent)), longest)
             progress.place, progress.ask_at = Place.QUEUED, now + max(TURN_PAUSE, pause)
+            return False
+        # Across a partition, another node may take its turn now. That is no outage if an up-to-date node serves here.
+        if (doubt := self._cluster.view().doubt) and not self._is_served_by(gather.replies, release, served):
+            progress.blocked_reason = f"is waiting because {doubt}"
+            progress.place, progress.ask_at = Place.NONE, now + max(TURN_PAUSE, longest)
             return False
         has_claimed, progress.place = progress.place is Place.CLAIMED, Place.CLAIMED
         return has_claimed

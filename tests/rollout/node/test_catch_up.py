@@ -293,3 +293,16 @@ def test_a_returning_host_ends_the_rollouts_that_predate_its_desired_release(nod
     operator.spread()
     pass_time(operator, 5)
     assert decode(operator.nodes["c"].files[paused.plan.task.id], StoredRun).is_ended == is_ended
+
+
+@pytest.mark.parametrize(("minority", "started"), [("df", "f"), ("ef", "")])
+def test_a_host_in_a_minority_catches_up_only_beside_a_host_that_serves_the_release(minority, started):
+    operator = deployed("abcd")
+    world, behind = operator.world, [operator.add(name) for name in sorted(set(minority) - {"d"})]
+    world.apart = frozenset(minority)
+    world.network.partition(world.apart, operator.nodes.keys() - world.apart)
+    pass_time(operator, 30)
+    operator.spread()
+    pass_time(operator, 60)
+    assert operator.started() == started
+    assert not any(node.is_drained for node in behind)
