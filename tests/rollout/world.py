@@ -27,12 +27,12 @@ def plan_for(world, number, name="deploy", payload=b"", origin="a", **options):
     return make_plan(f"{number:08x}", name, payload, RolloutOptions(**options), world.members(), origin, 0.0)
 
 
-def send(world, request):
+def send(world, request, seconds=30):
     """Return the reply of the node `a`, or None."""
     replies = []
     query = ask(request, [], lambda _node, reply: replies.append(reply))
     world.nodes["a"].receive(query, lambda payload: query.on_answer("a", payload, False))
-    end = world.scheduler.now + 30
+    end = world.scheduler.now + seconds
     while world.scheduler.step(end):
         pass
     assert len(replies) <= 1

@@ -87,7 +87,7 @@ class RolloutNode:
         for rollout in [rollout for rollout, run in adopted.items() if run is None]:
             disk.remove(rollout)
         self.store = RunStore(disk, filter(None, adopted.values()))
-        self.runs = OwnRuns(host, self.store, self._release)
+        self.runs = OwnRuns(host, self.store, self._release, self._is_driven)
         self.releases: Releases | None = None
         self.store.has_release = lambda name: bool(self.releases and self.releases.known_serial(name))
         self._parts: dict[str, dict[int, bytes]] = {}

@@ -10,6 +10,7 @@ import msgspec
 from serfmp.model.owned_tags import MissingService
 from serfmp.rollout.messages import NodeStatus, RolloutTask
 from serfmp.rollout.node.registered import InstanceHealth
+from serfmp.rollout.steps import RolloutQuery
 
 
 class RunEnd(msgspec.Struct, frozen=True):
@@ -44,6 +45,9 @@ class RunHost(Protocol):
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> object:
         """Call `callback()` after a delay of `seconds`."""
+
+    def send(self, query: RolloutQuery) -> None:
+        """Send a request to other nodes."""
 
     def check_handler(self, name: str) -> None:
         """Raise `UserError` unless exactly one handler is configured specifically for the query `name`."""

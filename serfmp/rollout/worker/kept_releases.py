@@ -1,6 +1,7 @@
 """Gives `serfmp.rollout.node.catch_up` access to the agent's key-value store, member list and queries.
 
-The worker imports this module and starts tracking members only once a rollout has stored a release.
+The worker imports this module and starts tracking members only once a rollout has stored a release, or the node has to
+ask its peers.
 """
 
 from __future__ import annotations

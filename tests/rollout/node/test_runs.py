@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from serfmp.rollout.messages import EndRun, NodeStatus, RunState, ShowRun, StartRun
+from serfmp.rollout.messages import VERDICT_ABORTED, VERDICT_OK, EndRun, NodeStatus, RunState, ShowRun, StartRun
 from serfmp.rollout.node.run_host import RunEnd
 from serfmp.rollout.node.runs import NEXT_STATES, SHUTDOWN_NOTICE
 from serfmp.sim.invariants import BrokenError
@@ -153,3 +153,22 @@ def test_the_simulator_notices_a_change_of_state_that_is_not_in_the_table(monkey
     monkeypatch.setitem(NEXT_STATES, RunState.DRAINING, {RunState.WAITING})
     with pytest.raises(BrokenError, match=r"^states: a goes from draining to running"):
         Operator("a").roll(drain=1)
+
+
+@pytest.mark.parametrize(
+    ("verdict", "heals", "installed"),
+    [(VERDICT_ABORTED, True, b""), (VERDICT_OK, True, b"v2"), (None, True, b"v2"), (None, False, b"v2")],
+)
+def test_a_node_that_was_unreachable_during_its_drain_withdraws_only_after_an_abort(verdict, heals, installed):
+    operator = Operator("abc")
+    progress = operator.begin(payload=b"v2", service="web", drain=30)
+    node, network = operator.nodes["b"], operator.world.network
+    operator.wait(lambda: node.is_drained)
+    operator.command.crash()
+    network.partition("b", "ac")
+    if verdict:
+        send(operator.world, EndRun(progress.plan.task.id, verdict=verdict), seconds=5)
+    if heals:
+        network.heal()
+    pass_time(operator, 100)
+    assert (node.installed, node.is_drained) == (installed, False)
