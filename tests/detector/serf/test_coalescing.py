@@ -203,6 +203,15 @@ def test_an_event_without_coalescing_does_not_wait() -> None:
     assert payloads(cluster.events()) == [("deploy", b"2")]
 
 
+def test_events_with_and_without_a_payload_keep_their_order() -> None:
+    cluster = rig()
+    sent = [("on", b""), ("deploy", b"v2"), ("off", b""), ("on", b""), ("off", b"")]
+    for ltime, (name, payload) in enumerate(sent, 5):
+        cluster.serf(UserEvent(ltime, name, payload, coalesce=not payload))
+    cluster.pass_time(QUIET)
+    assert payloads(cluster.events()) == [("on", b""), ("deploy", b"v2"), ("on", b""), ("off", b"")]
+
+
 def test_the_sender_gets_its_answer_and_the_cluster_the_event_at_once() -> None:
     cluster = rig()
     cluster.alive("x")
