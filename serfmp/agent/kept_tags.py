@@ -57,7 +57,8 @@ def _merge(
     config: AgentConfig, node: str, boot: str, configured: Mapping[str, str], former: Mapping[str, str]
 ) -> dict[str, str]:
     """Apply the previous agent's changes, from its `configured` tags to its last ones, to today's configured tags."""
-    if node != config.node:  # a clone must not take over the role of its original
+    is_clone = node != config.node  # it must not take over the role of its original
+    if is_clone or config.tags_file:
         return config.tags
     changed = _find_differences(former, configured)
     # As in a reload, an edit of the configuration wins.

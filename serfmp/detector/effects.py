@@ -152,6 +152,8 @@ class StoreState(msgspec.Struct, frozen=True):
     name: str
     content: bytes
     stored: Callable[[str], None]
+    must_be_current: bool = False
+    """Whether to remove the file if the write fails."""
 
     def __repr__(self) -> str:
         """Return a representation that omits the content."""

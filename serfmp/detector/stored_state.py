@@ -25,15 +25,23 @@ class StoredState:
     """Keeps one file in `state_dir` up to date.
 
     `encode()` must return the bytes to write. `on_stored()` is called whenever a write has safely reached the disk.
+    With `must_be_current`, a failed write removes the file, because outdated content is worse than none.
     """
 
     def __init__(
-        self, context: Context, name: str, encode: Callable[[], bytes], on_stored: Callable[[], None] = lambda: None
+        self,
+        context: Context,
+        name: str,
+        encode: Callable[[], bytes],
+        on_stored: Callable[[], None] = lambda: None,
+        *,
+        must_be_current: bool = False,
     ) -> None:
         self._context = context
         self._name = name
         self._encode = encode
         self._on_stored = on_stored
+        self._must_be_current = must_be_current
         self.error = ""
         """Why the last write failed; empty if it worked."""
         self._is_outdated = False
@@ -81,7 +89,7 @@ class StoredState:
     def _write(self) -> None:
         self._writing_for, self._waiting = self._waiting, []
         self._is_writing, self._is_outdated = True, False
-        self._context.effects.append(StoreState(self._name, self._encode(), self._end))
+        self._context.effects.append(StoreState(self._name, self._encode(), self._end, self._must_be_current))
 
     def _end(self, error: str) -> None:
         waiting, self._writing_for = self._writing_for, []

@@ -13,7 +13,9 @@ from serfmp.errors import UserError
 from serfmp.process.packing import pack
 from serfmp.process.state_files import write_state
 from serfmp.system.host import boot_id
+from tests.harness import eventually
 from tests.harness.commands import run_command
+from tests.harness.disks import small_disk
 
 RECORDED = Path(__file__).parent.parent / "data/kept-tags-1/tags"
 
@@ -99,3 +101,23 @@ def test_tags_follow_clients_reloads_and_edits_through_restarts(launch, tmp_path
     assert run_agent() == "spare,1"
     configure(role="replica", rack="1")
     assert run_agent() == "replica,1"
+
+
+def test_a_tags_file_discards_the_changes(tmp_path):
+    write_state(f"{tmp_path}/tags", FORMAT, pack(["n", boot_id(), {}, {"role": "primary"}]))
+    assert (restore(tmp_path, {}, tags_file="other")[0], (tmp_path / "tags").exists()) == ({}, False)
+
+
+@pytest.mark.integration
+@pytest.mark.root
+def test_a_full_disk_blocks_no_change_and_revives_no_older_one(launch):
+    with small_disk() as disk:
+        agent, path = launch.serfmp("n", extra=[f"-state-dir={disk.path}/state"]), disk.path / "state/tags"
+        assert run_command(agent, "tags", "-set", "role=primary").returncode == 0
+        eventually(path.exists, 60, "the change is kept")
+        disk.fill()
+        assert run_command(agent, "tags", "-set", "role=replica").returncode == 0
+        eventually(lambda: not path.exists(), 60, "the outdated file is gone")
+        disk.free()
+        eventually(lambda: b"replica" in path.read_bytes(), 60, "the write is repeated", ignoring=(OSError,))
+        agent.close()

@@ -119,7 +119,7 @@ class LocalTags:
         self.files: list[StoredState] = []
         """The file that keeps the tags across a restart, if there is one. A stopping agent waits for it."""
         if config.has_state_dir and not config.tags_file:
-            self.files.append(StoredState(context, KEPT_TAGS_FILE, self._encode))
+            self.files.append(StoredState(context, KEPT_TAGS_FILE, self._encode, must_be_current=True))
         if self.tags != self._configured:  # the file may be from another boot or configuration, or from before a kill
             self._keep()
 
