@@ -234,6 +234,21 @@ def test_the_event_clock_continues_only_in_the_same_cluster(start, lifecycle, be
     assert start(**after).resumed.event_time == event_time
 
 
+@pytest.mark.parametrize(("boot", "catches_up"), [("first", True), ("second", False)])
+def test_a_host_that_has_booted_does_not_insist_on_a_second_poweroff(start, boot, catches_up):
+    old = start()
+    old.join(SerfMember("peer"))
+    old.stop()
+    assert start(boot=boot).resumed.is_recent == catches_up
+
+
+def test_a_manual_run_whose_command_has_failed_is_not_resumed(start):
+    old = start()
+    old.queue(UserEventReceived(0, 0, "manual", b"", coalesce=False), "user:a")
+    old.stop()
+    assert start().runs == ["user:a"]
+
+
 def test_the_next_agent_may_accept_the_lamport_times_of_the_last_seconds(start):
     old = start()
     old.join()
