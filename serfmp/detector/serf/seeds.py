@@ -86,7 +86,8 @@ class Seeds:
             else:
                 self.set_lookup_error(seed, tried[0].error)
             reached = {attempt.endpoint for attempt in tried if attempt.endpoint is not None and not attempt.error}
-            self._serf.has_reached_seed |= bool(reached)
+            if reached:
+                self._serf.mark_seed_reached()
             if errors := [
                 attempt.error for attempt in tried if attempt.error and not _is_loopback_duplicate(attempt, reached)
             ]:
