@@ -165,8 +165,8 @@ class CoreConfig(Struct, frozen=True):
     """Whether changed keys are written to a file."""
     tags_file: bool = False
     """Whether changed tags are written to a file."""
-    configured_tags: Mapping[str, str] = field(default_factory=dict)
-    """The tags of the flags and files, without the changes of clients that `tags` includes."""
+    configured_tags: Mapping[str, str] | None = None
+    """The tags of the flags and files, without the changes of clients that `tags` includes. None means `tags`."""
     allowed_networks: tuple[str, ...] = ()
     """Networks (CIDR) in which other nodes may be; empty: all."""
     validate_node_names: bool = False
@@ -288,7 +288,7 @@ class CoreConfig(Struct, frozen=True):
     boot: str = ""
     """The host's boot ID, with which files in `state_dir` reveal a reboot."""
     lacks_address: Callable[[str], bool] | None = None
-    """Returns whether the host has lost an IP address. The service registry calls it only while the agent starts."""
+    """Returns whether a pod has lost an IP address. The service registry calls it only while the agent starts."""
     heartbeat_services: tuple[Registration, ...] = ()
 
     def __repr__(self) -> str:

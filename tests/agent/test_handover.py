@@ -200,7 +200,7 @@ def test_a_damaged_file_resumes_nothing(start, tmp_path):
 
 def test_the_oldest_runs_of_an_oversized_queue_become_failures(start):
     old, payload = start(), bytes(RUNS_SIZE_LIMIT // 3)
-    old.queue(*(UserEventReceived(number, number, f"e{number}", payload, False) for number in range(3)))
+    old.queue(*(UserEventReceived(number, number + 1, f"e{number}", payload, False) for number in range(3)))
     old.stop()
     new = start()
     assert new.runs == ["user:e1", "user:e2"]

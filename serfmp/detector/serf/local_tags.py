@@ -115,7 +115,7 @@ class LocalTags:
         self._changes = TaskQueue(context.tasks)
         self._save(self.tags, context.config.tags)
         config = context.config
-        self._configured = config.configured_tags
+        self._configured = config.tags if config.configured_tags is None else config.configured_tags
         self.files: list[StoredState] = []
         """The file that keeps the tags across a restart, if there is one. A stopping agent waits for it."""
         if config.has_state_dir and not config.tags_file:

@@ -382,7 +382,8 @@ def test_the_latest_events_of_each_name_are_published(received: list[tuple[str, 
         for payload in (b"1", b"2"):
             cluster.serf(UserEvent(ltime, name, payload, coalesce=True))
     cluster.pass_time(QUIET)
-    expected = [(name, payload) for name in dict(received) for payload in (b"1", b"2")]
+    latest = {name: max(ltime for one, ltime in received if one == name) for name in dict(received)}
+    expected = [(name, payload) for name in sorted(latest, key=latest.get) for payload in (b"1", b"2")]
     assert payloads(cluster.events()) == expected
     counts = [effect for effect in cluster.effects if isinstance(effect, Count)]
     superseded = sum(count.amount for count in counts if count.name == "serfmp.coalesce.superseded")
