@@ -52,7 +52,7 @@ def hide_behind_nat(public: RoutedHost) -> None:
 
 
 def start_agent(terminal: Terminal, init: str) -> None:
-    terminal.succeed(f"{init.strip()} -dir=/etc/serfmp")
+    terminal.succeed(f"{init.strip()} -dir=/etc/serfmp -control-socket")
     terminal.succeed("serfmp agent -config-dir=/etc/serfmp > /run/agent.log &")
 
 

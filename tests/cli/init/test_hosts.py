@@ -60,7 +60,7 @@ def test_hosts_are_added_removed_and_replaced(three: list[Host]) -> None:
     web3.run(DRAIN + STOP)
     web1.run(PRUNE + ROTATE)
     assert "key mismatch" in web2.attempt(ADD).stderr
-    assert FURTHER.strip() in web1.run(PRINT)
+    assert FURTHER.strip() in web1.run(PRINT).replace(" -control-socket", "")
     web2.write("/root/keyring.json", web1.run(f"cat {KEYRING}"))
     web2.run(ADD)
 
