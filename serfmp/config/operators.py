@@ -76,11 +76,11 @@ def _add_to_group(config: AgentConfig, user: int) -> str:
 
 
 def _advise_control_socket(config: AgentConfig, user: int) -> str:
-    way = "root (sudo) or the agent's group at the control socket, or the rpc_auth token"
-    way += f", but {describe_user(user)} connected to {config.rpc_addr}"
-    command = "the serfmp command, without -rpc-addr or SERF_RPC_ADDR"
+    root, command = "root (sudo)", "the serfmp command, without -rpc-addr or SERF_RPC_ADDR"
     if config.control_socket != CONTROL_SOCKET:  # commands find only the default socket, even with sudo
-        command = f"the serfmp command with {shell_line(f'-rpc-addr=unix://{config.control_socket}')}"
+        root, command = "root", f"the serfmp command with {shell_line(f'-rpc-addr=unix://{config.control_socket}')}"
+    way = f"{root} or the agent's group at the control socket, or the rpc_auth token"
+    way += f", but {describe_user(user)} connected to {config.rpc_addr}"
     if _is_trusted(config, user):
         return f"{way}. Use {command}, or set rpc_auth and send it"
     add_user = _add_to_group(config, user)
