@@ -194,7 +194,7 @@ def _require_key(config: AgentConfig, key: str, subject: str, harm: str) -> None
         raise SettingError(
             key,
             f"{subject} requires encrypted gossip, because any host that reaches {config.bind_host} could {harm}: "
-            "create a key with serfmp keygen, and set -keyring-file",
+            'create a key with serfmp keygen, and set -keyring-file to a file that contains ["KEY"]',
         )
 
 
