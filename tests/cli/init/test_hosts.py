@@ -19,6 +19,7 @@ pytestmark = pytest.mark.integration
 KEYRING = "/var/lib/serfmp/keyring.json"
 
 FIRST, FURTHER, AT_ONCE, IN_DIRECTORY = list_blocks(ROOT / "docs/getting-started/cluster.md")
+PRINTED = FURTHER.strip().replace(" -orchestration", " -control-socket -orchestration")  # it spells out that default
 PRINT, ADD, DRAIN, STOP, PRUNE, ROTATE = list_blocks(ROOT / "docs/guides/hosts.md")
 
 
@@ -44,7 +45,7 @@ def wait_for_members(host: Host, *names: str) -> None:
 
 def test_hosts_are_added_removed_and_replaced(three: list[Host]) -> None:
     web1, web2, web3 = three
-    assert FURTHER.strip() in web1.run(FIRST).replace(" -control-socket", "")  # it spells out that default
+    assert PRINTED in web1.run(FIRST)
     assert (
         web1.attempt(f"setpriv --reuid=nobody --clear-groups --regid=nogroup grep -h . {KEYRING} /etc/serfmp/*").stdout
         == ""
@@ -60,7 +61,7 @@ def test_hosts_are_added_removed_and_replaced(three: list[Host]) -> None:
     web3.run(DRAIN + STOP)
     web1.run(PRUNE + ROTATE)
     assert "key mismatch" in web2.attempt(ADD).stderr
-    assert FURTHER.strip() in web1.run(PRINT).replace(" -control-socket", "")
+    assert PRINTED in web1.run(PRINT)
     web2.write("/root/keyring.json", web1.run(f"cat {KEYRING}"))
     web2.run(ADD)
 
