@@ -26,9 +26,9 @@ from scripts.sizing.plot import draw
 from serfmp.detector.swim.broadcast_queue import TransmitQueue
 from serfmp.detector.swim.push_pull import interval_factor
 from serfmp.model.core_config import CoreConfig
-from serfmp.sim.large_cluster import LargeCluster
-from serfmp.sim.sizing import BURST, EVENT_RATE, Figures, Sizing
 from serfmp.values.detector.confirmations import ASKED_PER_ROUND
+from tests.simulator.large_cluster import LargeCluster
+from tests.simulator.sizing import BURST, EVENT_RATE, Figures, Sizing
 
 PAGE: Final = Path(__file__).parents[2] / "docs/concepts/sizing.md"
 PLOT: Final = Path(__file__).parents[2] / "docs/images/sizing.svg"

@@ -7,10 +7,10 @@ from serfmp.model.core_config import LAN, WAN
 from serfmp.model.events import EventKind
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.model.requests import RestartRequest
-from serfmp.sim.cluster import Cluster
-from serfmp.sim.network import Conditions
 from serfmp.wire.address import MAPPED_PREFIX, to_text
 from tests.harness.tiers import long, long_after
+from tests.simulator.cluster import Cluster
+from tests.simulator.network import Conditions
 
 SEEDS = long_after(1, range(3))
 

@@ -11,29 +11,24 @@ from random import Random
 
 import pytest
 
-from serfmp.model.core_config import Deviations
 from serfmp.model.events import UserEventReceived
-from serfmp.sim.cluster import PORT, Cluster
-from serfmp.sim.comparison import SERF_RULES
-from serfmp.sim.network import Conditions, Rule
 from serfmp.wire.snapshot import SnapshotState
 from tests.harness.tiers import long, release
+from tests.simulator.cluster import PORT, Cluster
+from tests.simulator.network import Conditions, Rule
 
-OLD = {"deviations": Deviations(event_hashes=False)}
 SEEDS = (f"127.0.0.1:{PORT}",)
 
 
 class History:
     """A seeded sequence of events, partitions, firewalls, restarts and new hosts, and what each agent ran."""
 
-    def __init__(self, seed, has_hashes):
+    def __init__(self, seed):
         self.rng = rng = Random(seed)
         one_way = rng.choice([0.001, 0.05, 0.125])
         self.cluster = cluster = Cluster(
             seed, conditions=Conditions(one_way, 1.1 * one_way, rng.choice([0, 0.02, 0.1]))
         )
-        current = {} if has_hashes else OLD
-        self.versions = rng.choice([[current], [current, OLD], [current, current, OLD, SERF_RULES]])
         self.keys = rng.choice([(), (bytes(16),)])
         self.sent_at = {}
         self.started_at = {}
@@ -66,8 +61,8 @@ class History:
         self.cluster.send_event(self.choose(), "deploy", payload)
 
     def add_host(self):
-        name, version = f"n{len(self.cluster.hosts)}", self.rng.choice(self.versions)
-        self.join(self.cluster.add(name, keys=self.keys, seeds=self.rng.choice([(), SEEDS]), **version))
+        name = f"n{len(self.cluster.hosts)}"
+        self.join(self.cluster.add(name, keys=self.keys, seeds=self.rng.choice([(), SEEDS])))
 
     def join(self, host):
         self.ran[host.name, host.life], self.started_at[host.name, host.life] = [], self.cluster.now
@@ -109,11 +104,9 @@ class History:
 
 
 @pytest.mark.parametrize("seeds", [long(range(8), id="8"), release(range(8, 60), id="52")])
-def test_hashes_lose_repeat_and_reorder_no_more_events_than_full_exchanges(seeds):
-    ours, theirs = (
-        Counter(kind for seed in seeds for kind, _agent, _payload in History(seed, has_hashes).faults())
-        for has_hashes in (True, False)
-    )
-    assert theirs["order"], "the histories must make hosts miss events"
-    assert ours["order"] <= 1.1 * theirs["order"] + 3
-    assert [kind for kind in ("lost", "twice", "old") if ours[kind] > theirs[kind]] == []
+def test_events_that_a_host_missed_are_delivered_late_but_never_twice(seeds):
+    faults = Counter(kind for seed in seeds for kind, _agent, _payload in History(seed).faults())
+    assert faults["order"], "the histories must make hosts miss events"
+    assert (faults["twice"], faults["old"]) == (0, 0)
+    # An event is lost if its sender crashes, or if a host restarts without a snapshot, during a partition.
+    assert faults["lost"] <= len(seeds) // 4

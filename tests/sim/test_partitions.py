@@ -8,9 +8,9 @@ import pytest
 from serfmp.detector.effects import MemberChanged, RowChanged
 from serfmp.model.doubt import COMPLETENESS_TABLE, Doubt
 from serfmp.model.members import MemberStatus
-from serfmp.sim.large_cluster import LargeCluster
-from serfmp.sim.network import Conditions
 from tests.harness.tiers import long, release, soak
+from tests.simulator.large_cluster import LargeCluster
+from tests.simulator.network import Conditions
 
 LIMIT_S = 300.0
 """Maximum seconds of a partition."""

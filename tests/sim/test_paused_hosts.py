@@ -5,8 +5,8 @@ import pytest
 from serfmp.model.events import EventKind
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest
-from serfmp.sim.cluster import Cluster
 from tests.harness.tiers import long_after
+from tests.simulator.cluster import Cluster
 
 
 def pause_during_a_leave(seed):

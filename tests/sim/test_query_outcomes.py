@@ -19,9 +19,9 @@ from serfmp.events.handlers.query_tally import QueryTally
 from serfmp.model.events import QueryReceived
 from serfmp.model.questions import Responders
 from serfmp.model.requests import QueryRequest
-from serfmp.sim.cluster import Cluster
-from serfmp.sim.network import Conditions
 from tests.harness.tiers import long_after
+from tests.simulator.cluster import Cluster
+from tests.simulator.network import Conditions
 
 HANDLERS = ["query:job=true"] * 3 + ["query:job=false", "true", "query=false"]
 TIMEOUT = 30.0
