@@ -15,7 +15,6 @@ from serfmp.model.questions import Body
 from serfmp.model.run_policy import NO_LIMITS
 from serfmp.system import files
 from serfmp.system.children import CAN_FORK, REFUSAL
-from serfmp.system.scripts import LIMITS
 from serfmp.system.sockets import HAS_UNIX_SOCKETS
 
 _UNIX: Final = ("unix:", "/")
@@ -47,6 +46,8 @@ def validate_limits(specs: Iterable[HandlerSpec]) -> None:
     """Raise `UserError` if a handler or check uses an option that cannot work on this host."""
     for spec in specs:
         if spec.run.limits != NO_LIMITS:
+            from serfmp.system.scripts import LIMITS
+
             for key, value in structs.asdict(spec.run.limits).items():
                 if value and key not in LIMITS:
                     raise UserError(f"Handler '{spec.title}': this system cannot set limits.{key}; remove it")
