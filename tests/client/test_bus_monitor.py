@@ -27,7 +27,8 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 CLIENTS = dict(
     re.findall(
         r"<!-- client: (\w+) -->\n```\w+\n(.*?)```", (ROOT / "docs/reference/monitor-bus.md").read_text(), re.DOTALL
-    )
+    ),
+    node=(ROOT / "examples/monitoring/bus.js").read_text(),
 )
 """The clients that the documentation shows, by language."""
 
@@ -210,7 +211,7 @@ def test_only_the_group_can_open_the_sockets(launch: Launcher, tmp_path: Path) -
     config.write_text('{"monitor_group": "nogroup"}')
     one = launch.serfmp("one", extra=[f"-config-file={config}"])
     events, snapshot = (address.removeprefix("ipc://") for address in addresses(one))
-    Path(events).parents[2].chmod(0o711)  # the test's own place, which only root may enter
+    one.share_runtime_directory()
     code = "import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])"
 
     def connect(path: str, group: int) -> int:
@@ -228,8 +229,9 @@ def test_only_the_group_can_open_the_sockets(launch: Launcher, tmp_path: Path) -
     member = 65534
     assert [connect(path, member) for path in (events, snapshot)] == [0, 0]
     assert connect(events, 65533)
-    private = str(Path(events).parents[1] / "bus" / "consumers.1")
-    assert connect(private, member)
+    private = Path(events).resolve().parents[1] / "bus" / "consumers.1"
+    assert private.exists()
+    assert connect(str(private), member)
 
 
 @pytest.mark.integration
@@ -248,9 +250,10 @@ def test_an_unknown_group_is_refused(launch: Launcher, tmp_path: Path, group: st
 @pytest.mark.parametrize("settings", ["{}", '{"monitor_group": "daemon"}'])
 def test_a_user_without_permission_is_told_so(launch: Launcher, tmp_path: Path, settings: str) -> None:
     (tmp_path / "agent.json").write_text(settings)
-    bus = addresses(launch.serfmp("one", extra=[f"-config-file={tmp_path}/agent.json"]))
+    one = launch.serfmp("one", extra=[f"-config-file={tmp_path}/agent.json"])
+    bus = addresses(one)
     if "monitor_group" in settings:
-        Path(bus[0].removeprefix("ipc://")).parents[2].chmod(0o711)  # the test's own place, which only root may enter
+        one.share_runtime_directory()
     BusMonitor(*bus).close()
     os.seteuid(65534)
     try:

@@ -82,9 +82,7 @@ def test_mistaken_filters_are_rejected(filters, error):
 
 
 @pytest.mark.parametrize("make", [calls.query, lambda *args, **keys: Outcomes(FLEET, *args, **keys).request])
-def test_an_empty_list_of_nodes_selects_all_with_one_warning_at_the_callers_line(make, recwarn):
-    make("job"), make("job", nodes=()), make("job", nodes=["web2"])
-    assert not recwarn
-    with pytest.warns(UserWarning, match="sends the query to all nodes") as caught:
-        assert make("job", nodes=[]).record == make("job").record
-    assert [one.filename for one in caught] == [__file__]
+def test_an_empty_list_of_nodes_is_rejected_because_it_would_select_all(make):
+    assert make("job", nodes=()).record == make("job").record
+    with pytest.raises(ArgumentError, match="omit `nodes` to select all"):
+        make("job", nodes=[])

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from serfmp.client import RolloutError
+from serfmp.client import ArgumentError, RolloutError
 from serfmp.client.rollouts import Rollouts
 from serfmp.rollout.kept import KeptRelease, encode_release, key_of
 from serfmp.rollout.planning import RolloutOptions
@@ -42,6 +42,13 @@ def test_a_plan_knows_its_origin_its_parent_and_the_release_that_it_follows(roll
     plan = rollouts.plan("deploy", "v3")
     assert (sorted(plan.targets), plan.task.payload, plan.task.origin) == (["own", "web1"], b"v3", "own")
     assert (plan.task.parent, plan.task.follows, rollouts.plan("other").task.follows) == (parent, 7, 0)
+
+
+def test_an_empty_list_of_nodes_is_rejected_because_it_would_select_all(rollouts):
+    with pytest.raises(ArgumentError, match="omit `nodes` to select all"):
+        rollouts.plan("deploy", "v3", RolloutOptions(nodes=[]))
+    with pytest.raises(ArgumentError, match="omit `nodes` to select all"):
+        rollouts.plan_rollback("deploy", "v1", nodes=[])
 
 
 def test_a_view_that_may_be_stale_selects_targets_only_by_force(agent, rollouts, warnings):

@@ -99,7 +99,7 @@ def _find_conflicts(specs: Sequence[ServiceSpec], registered: Sequence[Registrat
                 yield f"{count} {what} '{id}'; give each a unique 'id'"
     states = sum(_STATE_SIZE + 3 * len(spec.id + spec.name) for spec in specs)
     entries = sum(len(encode_entry(describe_registered(one))) for one in registered)
-    # Not their sum, which would refuse files that load with 0.3.0. Readers have room for the difference.
+    # Not their sum, which would refuse configurations that users have stored. Readers have room for the difference.
     size = sum(len(msgspec.msgpack.encode(spec.definition)) for spec in specs) + max(states, entries)
     if len(ids) > INSTANCES_LIMIT:
         yield f"too many services: {len(ids)} (the maximum is {INSTANCES_LIMIT})"

@@ -13,7 +13,7 @@ the member's service record (`serfmp.model.services.records`).
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 from functools import lru_cache
 from operator import attrgetter
@@ -26,7 +26,14 @@ from serfmp.model.definitions import MAINTENANCE_PREFIX, RECORD_TAG, Verdict
 from serfmp.model.members import Member
 from serfmp.model.services import definition_rules
 from serfmp.model.services.record_versions import hash_record
-from serfmp.model.services.records import InstanceCheck, RecordedInstance, read_entry, split_entries
+from serfmp.model.services.records import (
+    InstanceCheck,
+    RecordedInstance,
+    encode_texts,
+    has_text,
+    read_entry,
+    split_entries,
+)
 from serfmp.wire.address import to_text
 
 TAG_PREFIX: Final = "svc."
@@ -43,6 +50,8 @@ _NAME: Final = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
 _ENCODED_PREFIX: Final = TAG_PREFIX.encode()
 ENCODED_RECORD_TAG: Final = RECORD_TAG.encode()
 _DIGITS: Final = "0123456789"
+_SEARCHED_SERVICES: Final = 8
+"""Maximum number of services for which searching a record is cheaper than decoding it."""
 
 
 class ServiceState(StrEnum):
@@ -140,21 +149,23 @@ def service_tag(name: str, port: int, *, is_up: bool) -> tuple[str, str]:
 
 
 def read_instances(
-    node: str, address: str, status: str, tags: Mapping[str, str], record: bytes = b""
+    node: str, address: str, status: str, tags: Mapping[str, str], record: bytes = b"", only: Collection[str] = ()
 ) -> list[Instance]:
-    """Return the instances of a member, sorted by service and ID.
+    """Return the instances of a member, sorted by service and ID. With `only`, return just those services.
 
     `status` is the label, such as `alive`. A member that is leaving or has left offers no service.
     """
     if status not in {"alive", "failed", STALE_STATUS}:
         return []
-    tagged = _read_tags(node, address, status, tags)
-    if not record:
-        return tagged
-    # Trust the drain tag, because the record that shows the drain may arrive late, or never.
-    recorded, described = _read_whole_record(_Owner(node, address, status, DRAIN_TAG in tags), record)
-    undescribed = [instance for instance in tagged if instance.service not in described]
-    return sorted([*undescribed, *recorded], key=attrgetter("key")) if undescribed else list(recorded)
+    found = _read_tags(node, address, status, tags)
+    if record:
+        # Trust the drain tag, because the record that shows the drain may arrive late, or never.
+        owner = _Owner(node, address, status, DRAIN_TAG in tags)
+        is_few = 0 < len(only) <= _SEARCHED_SERVICES
+        recorded, described = _search_record(owner, record, only) if is_few else _read_whole_record(owner, record)
+        undescribed = [instance for instance in found if instance.service not in described]
+        found = sorted([*undescribed, *recorded], key=attrgetter("key")) if undescribed else list(recorded)
+    return [instance for instance in found if instance.service in only] if only else found
 
 
 class _Owner(NamedTuple):
@@ -173,15 +184,28 @@ def _read_whole_record(owner: _Owner, record: bytes) -> tuple[list[Instance], se
 
     Also return the service names whose `svc.NAME` node tags are now redundant.
     """
-    instances, described = [], set[str]()
     entries, read = split_entries(record).items(), _last_entries(owner)
     for gone in set(read).difference(entries):
         read.pop(gone, None)
+    found = []
     for id, entry in entries:
-        instance, has_tag = read[id, entry] = read.get((id, entry)) or _read_entry(owner, id, entry)
+        decoded = read[id, entry] = read.get((id, entry)) or _read_entry(owner, id, entry)
+        found.append(decoded)
+    return _collect(found)
+
+
+def _search_record(owner: _Owner, record: bytes, services: Collection[str]) -> tuple[list[Instance], set[str]]:
+    """Like `_read_whole_record`, but skip the entries that have none of `services` as their name or ID."""
+    texts, entries = encode_texts(services), split_entries(record).items()
+    return _collect(_read_entry(owner, id, entry) for id, entry in entries if has_text(entry, texts))
+
+
+def _collect(decoded: Iterable[tuple[Instance | None, bool]]) -> tuple[list[Instance], set[str]]:
+    instances, described = [], set[str]()
+    for instance, has_tag in decoded:
         if instance is not None:
             instances.append(instance)
-            described.update((id, instance.service) if has_tag else (id,))
+            described.update((instance.id, instance.service) if has_tag else (instance.id,))
     return sorted(instances, key=attrgetter("service", "id")), described
 
 
@@ -248,9 +272,9 @@ def _read_tags(node: str, address: str, status: str, tags: Mapping[str, str]) ->
     return instances
 
 
-def instances_of(member: Member) -> list[Instance]:
-    """Return the service instances that a member advertises."""
-    return read_instances(member.name, to_text(member.address), member.status.label, member.tags, member.record)
+def instances_of(member: Member, only: Collection[str] = ()) -> list[Instance]:
+    """Return the service instances that a member advertises. With `only`, return just those services."""
+    return read_instances(member.name, to_text(member.address), member.status.label, member.tags, member.record, only)
 
 
 def lacks_record(tags: Mapping[str, str], record: bytes) -> bool:

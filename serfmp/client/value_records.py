@@ -1,5 +1,0 @@
-"""Aliases for loading results that were pickled by version 0.2.0 or 0.3.0. Do not import this module."""
-
-from serfmp.client.value_results import ValueWrite
-
-__all__ = ["ValueWrite"]
