@@ -1,9 +1,9 @@
-"""The form of keys, and the words for a version in the future."""
+"""The form of keys."""
 
 import pytest
 
 from serfmp.errors import UserError
-from serfmp.values.limits import KEY_LIMIT, describe_lead, validate_key
+from serfmp.values.limits import KEY_LIMIT, validate_key
 
 
 @pytest.mark.parametrize("key", ["a", "app/config", ".hidden/...", "a/-b", "me@host:1+2_3", "k" * KEY_LIMIT])
@@ -17,10 +17,3 @@ def test_a_valid_key_is_accepted(key):
 def test_a_key_that_is_unsafe_as_a_path_a_flag_or_in_a_url_is_refused(key):
     with pytest.raises(UserError, match="key"):
         validate_key(key)
-
-
-@pytest.mark.parametrize(
-    ("minutes", "text"), [(1, "1 minute"), (119, "119 minutes"), (120, "2 hours"), (48 * 60, "2 days")]
-)
-def test_a_lead_has_the_largest_unit_of_which_there_are_two(minutes, text):
-    assert describe_lead(minutes * 60_000) == f"{text} in the future"

@@ -4,11 +4,11 @@ import pytest
 
 from serfmp.model.requests import AwaitValueRequest, JoinRequest, SetValueRequest
 from serfmp.model.value_status import Goal
-from serfmp.sim.cluster import Cluster, nth_address
-from serfmp.sim.invariants import Invariants
 from serfmp.values.messages import ValuesEntries, encode_values
 from serfmp.wire.address import to_text
 from serfmp.wire.messages import User
+from tests.simulator.cluster import Cluster, nth_address
+from tests.simulator.invariants import Invariants
 
 NOBODY = ("127.0.0.250",)
 """Seeds that never answer."""
