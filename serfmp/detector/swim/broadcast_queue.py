@@ -76,13 +76,10 @@ class _Tier:
 class TransmitQueue:
     """A queue that retransmits each broadcast a limited number of times.
 
-    The limit grows with the cluster size, which `population()` returns. `is_eager` allows more transmissions than Serf.
+    The limit grows with the cluster size, which `population()` returns. It is higher than Serf's.
     """
 
-    def __init__(
-        self, name: str, mult: int, population: Callable[[], int], depth_limit: int = NO_LIMIT, is_eager: bool = True
-    ) -> None:
-        self._is_eager = is_eager
+    def __init__(self, name: str, mult: int, population: Callable[[], int], depth_limit: int = NO_LIMIT) -> None:
         self.name = name
         self.depth_limit = depth_limit
         self.size = 0
@@ -110,7 +107,7 @@ class TransmitQueue:
             if population > 0:
                 smooth = math.ceil(self._mult * math.log10(population + 1))
                 # The number of digits is ceil(log10(n + 1)).
-                self._limit = max(self._mult * len(str(population)), smooth + EXTRA_TRANSMITS if self._is_eager else 0)
+                self._limit = max(self._mult * len(str(population)), smooth + EXTRA_TRANSMITS)
         return self._limit
 
     @property

@@ -6,7 +6,6 @@ from hypothesis import strategies as st
 
 from serfmp.detector.effects import AnswerStream
 from serfmp.detector.snapshot import snapshot_lines
-from serfmp.model.core_config import Deviations
 from serfmp.model.events import UserEventReceived
 from serfmp.model.requests import JoinRequest
 from serfmp.wire.serf_messages import UserEvent
@@ -14,13 +13,13 @@ from serfmp.wire.serf_state import HASHES_LIMIT
 from serfmp.wire.snapshot import replay as replay_snapshot
 from tests.detector.rig import PORT, Rig, address_of
 
-OLD = Deviations(event_hashes=False)
-NEW = Deviations()
+SERF, SERFMP = "Serf", "serfmp"
 
 
-def node(name, events=(), deviations=NEW, is_new=False, **config):
+def node(name, events=(), program=SERFMP, is_new=False, **config):
     """Return a node that has received `events`, which are pairs of Lamport time and payload."""
-    rig = Rig(node=name, address=address_of(name), deviations=deviations, replay_on_join=not is_new, **config)
+    rig = Rig(node=name, address=address_of(name), replay_on_join=not is_new, **config)
+    rig.is_serf = program == SERF
     receive(rig, events)
     return rig
 
@@ -35,11 +34,17 @@ def finish_work(rig):
         pass
 
 
+def as_serf_reads(request):
+    """Hide the fields that Serf does not know."""
+    return request.replace(b"KnownEvents", b"knownEvents").replace(b"LacksEvents", b"lacksEvents")
+
+
 def carry(one, other, streams):
     """Let `other` answer these push/pulls of `one`, and those that follow. Return all messages in order."""
     messages = []
     for stream in streams:
-        other.core.receive_stream(1, stream.request, ("127.0.0.9", 40000), other.now)
+        request = as_serf_reads(stream.request) if one.is_serf or other.is_serf else stream.request
+        other.core.receive_stream(1, request, ("127.0.0.9", 40000), other.now)
         finish_work(other)
         (answer,) = [effect.reply for effect in other.take() if isinstance(effect, AnswerStream)]
         one.core.stream_replied(stream.token, answer, "", now=one.now)
@@ -51,7 +56,11 @@ def carry(one, other, streams):
 def begin(one, other):
     name = other.core._context.config.node
     one.alive(name)
-    one.core._swim.push_pull.exchange_with(one.node(name))
+    push_pull = one.core._swim.push_pull
+    if one.is_serf:
+        one.core._context.tasks.start(push_pull.exchange(one.node(name).endpoint, join=False))
+    else:
+        push_pull.exchange_with(one.node(name))
     return one.exchanges()
 
 
@@ -72,32 +81,32 @@ A, B, C = (1, b"a"), (2, b"b"), (2, b"c")
 @pytest.mark.parametrize(
     ("ours", "theirs", "peer", "has_events"),
     [
-        ([A, B], [A, B], NEW, [False, False]),
-        ([A], [A, B], NEW, [False, True]),
-        ([A, B], [A], NEW, [False, False, True, False]),
-        ([A, B], [B], NEW, [False, False, True, False]),
-        ([A, B], [A, C], NEW, [False, True, True, False]),
-        ([A], [(513, b"a")], NEW, [False, True, True, False]),
-        ([A, B], [A, B], OLD, [False, True]),
-        ([A, B], [A, C], OLD, [False, True, True, True]),
-        ([A], [], OLD, [False, False, True, True]),
+        ([A, B], [A, B], SERFMP, [False, False]),
+        ([A], [A, B], SERFMP, [False, True]),
+        ([A, B], [A], SERFMP, [False, False, True, False]),
+        ([A, B], [B], SERFMP, [False, False, True, False]),
+        ([A, B], [A, C], SERFMP, [False, True, True, False]),
+        ([A], [(513, b"a")], SERFMP, [False, True, True, False]),
+        ([A, B], [A, B], SERF, [False, True]),
+        ([A, B], [A, C], SERF, [False, True, True, True]),
+        ([A], [], SERF, [False, False, True, True]),
     ],
 )
 def test_events_travel_only_to_a_node_that_lacks_one(ours, theirs, peer, has_events):
     one, other = node("one", ours), node("other", theirs, peer)
     assert exchange(one, other) == has_events
     assert set(ran(one)) == set(ran(other)) == {*ours, *theirs}
-    assert exchange(one, other) == [False, peer is OLD]
+    assert exchange(one, other) == [False, peer is SERF]
 
 
-def test_an_old_peer_gets_an_event_before_its_oldest_in_an_exchange_that_it_starts():
-    one, old = node("one", [A, B]), node("old", [B], OLD)
+def test_serf_gets_an_event_before_its_oldest_in_an_exchange_that_it_starts():
+    one, old = node("one", [A, B]), node("old", [B], SERF)
     assert exchange(one, old) == [False, True]
     assert exchange(old, one) == [True, True]
     assert ran(old) == [B, A]
 
 
-@pytest.mark.parametrize("peer", [NEW, OLD])
+@pytest.mark.parametrize("peer", [SERFMP, SERF])
 def test_an_event_that_is_on_its_way_starts_no_repair(peer):
     one, other = node("one", [A]), node("other", [A], peer)
     streams = begin(one, other)
@@ -160,8 +169,8 @@ PAST = st.fixed_dictionaries(
 )
 
 
-def node_with_past(name, past, deviations):
-    rig = node(name, past["before"], deviations, **past["config"])
+def node_with_past(name, past, program):
+    rig = node(name, past["before"], program, **past["config"])
     if past["withholds"]:
         rig.core._serf.event_sync.withhold()
     rig.core._serf.events.ring.raise_minimum(min(past["minimum"], rig.core._serf.events.clock.time))
@@ -173,13 +182,13 @@ def node_with_past(name, past, deviations):
 @given(PAST, PAST)
 def test_hashes_deliver_what_a_full_exchange_delivers_and_then_no_event_travels(ours, theirs):
     results = []
-    for deviations in OLD, NEW:
-        one, other = node_with_past("one", ours, deviations), node_with_past("other", theirs, deviations)
+    for program in SERF, SERFMP:
+        one, other = node_with_past("one", ours, program), node_with_past("other", theirs, program)
         exchange(one, other)
         if not ours["config"]["keys"] or not theirs["config"]["keys"]:
             exchange(other, one)  # without a key, a node that is far behind trusts only an exchange that it starts
         results.append((ran(one), ran(other)))
-    # A responder that is behind also offers what only its own clock counts as recent, as 1.0 does in a request.
+    # A responder that is behind also offers what only its own clock counts as recent, as Serf does in a request.
     oldest = one.core._serf.events.first_recent
     for full, hashed in zip(*results, strict=True):
         assert [event for event in hashed if event in full or event[0] >= oldest] == full

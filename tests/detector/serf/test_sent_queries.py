@@ -92,3 +92,14 @@ def test_an_agent_that_has_restarted_gossips_its_first_direct_query() -> None:
     rig.alive("x")
     send_query(rig, "x")
     assert rig.core.stats()["query_queue"] == "1"
+
+
+@pytest.mark.parametrize(("payload", "blames_names"), [(b"", True), (bytes(2000), False)])
+def test_a_query_with_too_many_node_names_says_what_to_do(payload: bytes, blames_names: bool) -> None:
+    rig = Rig()
+    nodes = tuple(f"ip-10-0-0-{number}.eu-west-1.compute.internal" for number in range(30))
+    request = QueryRequest("load", payload, nodes, {}, ack=False, relay_factor=0, timeout=1.0)
+    rig.core.request(("test", 1, 1), request, rig.now)
+    error = rig.answers()[-1].error
+    assert error.startswith("query exceeds limit of 1024 bytes")
+    assert ("30 node names; select the nodes by a tag" in error) is blames_names

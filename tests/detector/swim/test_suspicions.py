@@ -9,7 +9,6 @@ import pytest
 from serfmp.detector.effects import Log, OpenStream, SendPacket
 from serfmp.detector.swim.local_node import UNHEARD_PERIODS
 from serfmp.detector.swim.node_table import NodeState
-from serfmp.model.core_config import Deviations
 from serfmp.wire.errors import StreamFault
 from serfmp.wire.messages import Ack, Ping, Suspect, decode_packet_message, encode
 from tests.detector.rig import OWN, STRANGER, Rig
@@ -142,7 +141,7 @@ def next_stream(rig: Rig) -> tuple[OpenStream, int]:
 
 @pytest.mark.parametrize(("has_udp_again", "pings", "seconds"), [(False, 8, 7.5), (True, 3, 4.0)])
 def test_the_final_check_is_longer_while_only_tcp_reaches_a_member(has_udp_again, pings, seconds) -> None:
-    rig = Rig(deviations=Deviations(catch_up=False, search=False))
+    rig = Rig()
     rig.alive("x")
     stream, sequence = next_stream(rig)
     rig.core.stream_replied(stream.token, encode(Ack(sequence)), "", now=rig.now)
@@ -162,7 +161,7 @@ def test_the_final_check_is_longer_while_only_tcp_reaches_a_member(has_udp_again
 
 
 def test_an_answer_by_tcp_after_a_failed_probe_starts_an_exchange_of_state() -> None:
-    rig = Rig(deviations=Deviations(catch_up=False, search=False))
+    rig = Rig()
     rig.alive("x")
     stream, sequence = next_stream(rig)
     rig.pass_time(1)

@@ -5,7 +5,7 @@ from random import Random
 from serfmp.model.registry_requests import RegisterRequest
 from serfmp.model.services.instances import instances_of
 from serfmp.model.services.registrations import parse_registration
-from serfmp.sim.cluster import Cluster
+from tests.simulator.cluster import Cluster
 
 
 def start(count, seed=1, **options):

@@ -3,8 +3,8 @@
 from serfmp.detector.effects import StoreState
 from serfmp.model.owned_tags import DRAINS_TABLE, LocalService
 from serfmp.model.requests import DrainRequest, HealthRequest
-from serfmp.sim.cluster import Cluster
 from tests.detector.serf.announcing import DB, START, ask, of_type, start, tags
+from tests.simulator.cluster import Cluster
 
 
 def test_a_rollout_ends_only_its_own_drain_and_the_operator_all():

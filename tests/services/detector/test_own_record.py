@@ -3,8 +3,8 @@
 from serfmp.model.definitions import RECORD_TAG, ServiceDefinition
 from serfmp.model.owned_tags import LocalService
 from serfmp.model.requests import HealthRequest, TagsRequest
-from serfmp.sim.cluster import Cluster
 from tests.services.detector.stage import ask, instances, states
+from tests.simulator.cluster import Cluster
 
 
 def start(*services):

@@ -1,5 +1,0 @@
-"""Aliases for loading results that were pickled by version 0.3.0 to 0.5.0. Do not import this module."""
-
-from serfmp.model.services.instances import Instance, ServiceState
-
-__all__ = ["Instance", "ServiceState"]
