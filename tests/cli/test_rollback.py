@@ -69,7 +69,7 @@ def test_every_place_suggests_the_same_rollback_for_a_paused_and_an_aborted_cana
 
     flags, rollback = ["-service=web", "-drain=10ms"], "deploy v2 -rollback"
     assert fleet.run("web1", "deploy", "v1", *flags, "-keep").returncode == 0
-    assert fleet.run("web1", "deploy", "v2", *flags).returncode == 0  # v1 stays the desired release
+    assert fleet.run("web1", "deploy", "v2", *flags, "-keep=false").returncode == 0
     paused = fleet.run("web1", "deploy", "v3", *flags, "-canary=1", "-pause")
     refused, shown = fleet.run("web1", "deploy", "v4", *flags), fleet.run("web2", "-show", "deploy")
     assert re.search(rf"roll back with serfmp rollout -rpc-addr=\S+ {re.escape(rollback)}", ask_doctor())
@@ -84,7 +84,7 @@ def test_every_place_suggests_the_same_rollback_for_a_paused_and_an_aborted_cana
 
 def test_the_desired_release_remembers_the_previous_one(fleet):
     for version in ("v1", "v2", "v2"):
-        assert fleet.run("web1", "deploy", version, "-service=web", "-keep").returncode == 0
+        assert fleet.run("web1", "deploy", version, "-service=web", "-drain=0", "-keep").returncode == 0
     assert "The previous one was v1." in fleet.run("web2", "-show", "deploy").stdout
     asked = fleet.run("web2", "deploy", "-rollback").stderr
     assert re.search(r"To undo v2: serfmp rollout \S+ deploy v1 -rollback", asked), asked
@@ -94,9 +94,9 @@ def test_the_desired_release_remembers_the_previous_one(fleet):
 
 
 def test_a_rollback_from_python_passes_a_hung_handler_and_says_how_to_terminate_it(fleet):
-    assert fleet.run("web1", "deploy", "v1", "-service=web", "-keep").returncode == 0
+    assert fleet.run("web1", "deploy", "v1", "-service=web", "-drain=0", "-keep").returncode == 0
     release = fleet.block("v2")
-    hung = fleet.spawn("web1", "deploy", "v2", "-service=web", "-keep")
+    hung = fleet.spawn("web1", "deploy", "v2", "-service=web", "-drain=0", "-keep")
     fleet.wait_begun("v2", "web1")
 
     def release_when_it_waits(report):
@@ -130,19 +130,19 @@ def test_wrong_rollbacks_start_nothing(fleet):
 def test_a_host_that_is_no_target_and_cannot_store_the_release_does_not_keep_a_rollout_open(fleet):
     fleet.add("balancer", tags={})
     fleet.wait_alive()
-    assert fleet.run("web1", "deploy", "v2", "-service=web", "-keep").returncode == 0
+    assert fleet.run("web1", "deploy", "v2", "-service=web", "-drain=0", "-keep").returncode == 0
     with unwritable(fleet, "balancer"):
-        for words in (["v1", "-rollback"], ["v3", "-service=web", "-keep"]):
+        for words in (["v1", "-rollback"], ["v3", "-service=web", "-drain=0", "-keep"]):
             done = fleet.run("web1", "deploy", *words)
             assert (done.returncode, "This is now the desired release" in done.stdout) == (0, True), (
                 done.stdout + done.stderr
             )
             assert "balancer did not confirm the desired release" in done.stderr
-    assert fleet.run("web1", "deploy", "v3", "-service=web", "-keep", "-dry-run").returncode == 0
+    assert fleet.run("web1", "deploy", "v3", "-service=web", "-drain=0", "-keep", "-dry-run").returncode == 0
 
 
 def test_a_rollback_that_no_majority_confirms_is_finished_without_running_again(fleet):
-    assert fleet.run("web1", "deploy", "v2", "-service=web", "-keep").returncode == 0
+    assert fleet.run("web1", "deploy", "v2", "-service=web", "-drain=0", "-keep").returncode == 0
     with unwritable(fleet, "web2"), unwritable(fleet, "web3"):
         failed = fleet.run("web1", "deploy", "v1", "-rollback")
     assert (failed.returncode, "but that is not confirmed" in failed.stdout) == (1, True), failed.stdout

@@ -73,7 +73,7 @@ def test_a_bad_release_keeps_the_last_instance_and_one_command_rolls_it_back(fle
 
 
 def test_the_extra_runs_of_a_rare_check_stop_the_rollout_and_leave_the_canary_in_service(fleet):
-    command = fleet.spawn("c", "deploy", "blip", "-service=web", "-canary=1", "-soak=10m")
+    command = fleet.spawn("c", "deploy", "blip", "-service=web", "-drain=0", "-canary=1", "-soak=10m")
     assert any(" a ok " in line for line in iter(command.stdout.readline, ""))
     (fleet.directory / "broken-a").touch()
     assert "a unhealthy" in finish(command).stdout

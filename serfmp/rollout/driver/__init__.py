@@ -6,4 +6,5 @@
    `rollback` and `keep` implement -rollback and -keep.
 3. `tracker` collects the responses and builds the report. `target` holds the state of a single host.
 4. `status_queries` reads past runs, `trouble` finds rollouts that need a rollback, and `remedies` suggests the command.
+   `next_steps` assembles the advice that follows a report.
 """

@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from serfmp.rollout.cluster import ClusterView
-from serfmp.rollout.kept import KeptRelease
-from serfmp.rollout.messages import LastRun, RunState
+from serfmp.rollout.kept import KeptRelease, KeptReport
+from serfmp.rollout.messages import HostState, LastRun, RunState
 from serfmp.rollout.progress import RolloutStatus, RolloutSummary
 from serfmp.rollout.texts import names, release_label
 from serfmp.text.plurals import counted
+
+INCOMPLETE: Final = frozenset({RunState.FAILED, RunState.INTERRUPTED})
+"""The results that leave a release half installed. An `unhealthy` host has installed it."""
 
 
 class Sign(Enum):
@@ -68,3 +71,10 @@ def list_troubles(
     for (rollout, release, sign), group in groups.items():
         state = "but is in service" if sign is Sign.IN_SERVICE else "and is out of service"
         yield Trouble(rollout, sign, f"{release} failed or was aborted, {state} on {names(group)}")
+
+
+def serves_other_release(report: KeptReport, node: str) -> bool:
+    """Return whether a host that was excluded with -skip still gets requests, but lacks the desired release."""
+    run = report.last_runs.get(node)
+    has_other = run is not None and (run.payload != report.release.payload or run.state in INCOMPLETE)
+    return has_other and report.hosts[node].state is HostState.SKIPPED and node not in report.idle
