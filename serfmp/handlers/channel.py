@@ -79,6 +79,8 @@ class Channel:
 
         logging.Logger.callHandlers = forward  # type: ignore[method-assign, assignment]
         logging.getLogger().setLevel(logging.INFO)
+        # It logs each request's URL at INFO, and the URL of a webhook is a secret.
+        logging.getLogger("httpx").setLevel(logging.WARNING)
 
     def send_record(self, record: logging.LogRecord) -> None:
         """Send a log record to the worker, or drop it if the socket is unavailable."""

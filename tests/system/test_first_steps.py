@@ -66,7 +66,7 @@ def test_a_cluster_serves_monitors_and_keeps_a_value_through_a_restart():
         view = json.loads(paste(shell_line(*SERFMP, "top", "-format=json"), env=os.environ | cluster[0].environment))
         assert "detector" in [process["name"] for process in view["processes"]]
         if sys.platform == "win32":
-            with pytest.raises(AgentError):  # which makes the `top` of 0.5.0 poll
+            with pytest.raises(AgentError):
                 client.bus()
         cluster[1].restart()
         assert "green" in paste(shell_line(*SERFMP, "value", "get", "color"), env=os.environ | cluster[1].environment)

@@ -73,7 +73,7 @@ def test_a_start_removes_the_runtime_directories_of_ended_agents() -> None:
     with tempfile.TemporaryDirectory() as short:  # unix sockets have short paths
         RuntimeDirectory(AgentConfig("ended", runtime_dir=short)).release()
         runtime = RuntimeDirectory(AgentConfig("next", runtime_dir=short))
-        assert list(Path(short).iterdir()) == [runtime.path]
+        assert set(Path(short).iterdir()) - {runtime.link} == {runtime.path}
         assert runtime.is_whole
         runtime.release()
 

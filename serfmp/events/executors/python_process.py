@@ -22,7 +22,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
+from serfmp.events.executors.sandbox_failures import explain_sandbox
 from serfmp.events.handlers.results import Result
 from serfmp.process.loop import READ, WRITE, Timer
 from serfmp.system.programs import (
@@ -407,18 +409,17 @@ class HandlerProcess:
         if flags & IS_LAST or (self._interruption and not self._interruption.is_survived(flags)):
             self.retire()
         printed = self._output
-        on_reply(
-            Result(
-                code,
-                signal,
-                output=output,
-                output_size=size,
-                seconds=self.used_at - self._began_at,
-                errors=printed.tail,
-                errors_size=printed.size,
-                failure=failure,
-            )
+        result = Result(
+            code,
+            signal,
+            output=output,
+            output_size=size,
+            seconds=self.used_at - self._began_at,
+            errors=printed.tail,
+            errors_size=printed.size,
+            failure=failure,
         )
+        on_reply(replace(result, explanation=explain_sandbox(result)) if result.reason else result)
 
     def _give_up(self) -> None:
         """Stop using this process, because its socket closed between calls, or it sent invalid data."""

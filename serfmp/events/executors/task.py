@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from serfmp.errors import system_error_text
 from serfmp.events.executors import StartError
+from serfmp.events.executors.environment import encode_text
 from serfmp.events.executors.script import start_error
 from serfmp.events.executors.script_input import script_input
 from serfmp.events.handlers.invocation import Invocation
@@ -29,7 +30,7 @@ from serfmp.process.child import Child
 from serfmp.system.polling import READ, WRITE
 from serfmp.system.script_types import READ_SIZE, SHORTAGES
 from serfmp.system.sockets import unix_socket
-from serfmp.system.task_calls import NO_RESULT, SOCKET, Call, Report, encode_line
+from serfmp.system.task_calls import NO_RESULT, SOCKET, VARIABLES, Call, Report, encode_line
 
 END_TIME: Final = 15.0
 """Seconds beyond the grace period to wait for a stopped task to exit."""
@@ -59,12 +60,14 @@ class TaskExecutor:
         Raise `ShortageError` or `StartError` if connecting to `task_server` fails.
         """
         spec, job = invocation.spec, invocation.cause.job
-        _variables, stdin, _rejected = script_input(invocation.event, self._child.config.node, {})
+        variables, stdin, _rejected = script_input(invocation.event, self._child.config.node, {})
         is_separate = spec.run.separate and not (job and job.merges_output)
         name = cast("Task", spec.action).name
         call = Call(name, stdin, spec.run.timeout, spec.run.grace, is_separate, called_at=time.monotonic_ns())
         if job:
             call = replace(call, run_id=job.run_id, resumes=job.resumes)
+            variables |= job.variables
+        call = replace(call, variables={key: encode_text(text) for key, text in variables.items() if key in VARIABLES})
         try:
             return TaskRun(self._child, spec.title, call, invocation.output_limit, on_end)
         except OSError as error:

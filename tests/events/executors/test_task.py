@@ -15,11 +15,12 @@ import pytest
 from serfmp.config.handlers import parse_handlers
 from serfmp.config.settings import AgentConfig
 from serfmp.events.executors import StartError, task
-from serfmp.events.executors.task import FollowedTask, TaskExecutor
+from serfmp.events.executors.task import FollowedTask, TaskExecutor, TaskRun
 from serfmp.events.handlers.invocation import Job, create_cause, create_invocation
 from serfmp.events.handlers.results import Disposition
 from serfmp.model.events import UserEventReceived
 from serfmp.process.loop import Loop
+from serfmp.system.task_calls import VARIABLE_LIMIT, Call
 from tests.harness import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.smoke, pytest.mark.linux]
@@ -49,9 +50,14 @@ class Host:
             server = self._cleanup.enter_context(subprocess.Popen([sys.executable, "-c", SERVER], stdin=connection))
         self._cleanup.callback(server.terminate)
 
-    def start(self, run_id, script="", **options):
+    def start(self, run_id, script="", event_name="x", **options):
         (spec,) = parse_handlers([{"on": ["user"], "task": "sh", "grace": 60} | options])
-        job = Job(UserEventReceived(1, 1, "x", script.encode(), coalesce=False), print, run_id=run_id)
+        job = Job(
+            UserEventReceived(1, 1, event_name, script.encode(), coalesce=False),
+            print,
+            {"SERF_ROLLOUT_ID": run_id},
+            run_id=run_id,
+        )
         invocation = create_invocation(1, spec, job.event, create_cause(job))
         return TaskExecutor(self.child).start(invocation, lambda result: self.results.update({run_id: result}))
 
@@ -106,3 +112,28 @@ def test_a_missing_task_or_server_fails_the_run(host, tmp_path):
     (tmp_path / "tasks.socket").unlink()
     with pytest.raises(StartError, match=r"tasks require the serfmp-tasks\.socket unit"):
         host.start("unserved")
+
+
+@pytest.mark.parametrize(("name", "passed"), [("$(x) \udcff", b"SERF_USER_EVENT=$(x) \xff\n"), ("a\0b", b"")])
+def test_a_task_is_told_its_event_but_no_tag(host, name, passed):
+    host.child.config = AgentConfig("own", tags={"role": "web"})
+    host.start("r1", "env | grep -a ^SERF_ | sort", name)
+    expected = b"SERF_EVENT=user\nSERF_ROLLOUT_ID=r1\nSERF_SELF_NAME=own\n%sSERF_USER_LTIME=1\n"
+    assert host.take_result("r1").output == expected % passed
+
+
+def test_the_root_side_refuses_other_names_long_values_and_nul_bytes(host, tmp_path):
+    names = "LD_PRELOAD PATH BASH_ENV BASH_FUNC_ls%% SERF_TAG_ROLE SERF_SELF_ROLE SERF_RPC_ADDR SERF_EVENT=x serf_event"
+    wrong = [{name: b"x"} for name in names.split()]
+    wrong += [{"SERF_USER_EVENT": b"x" * (VARIABLE_LIMIT + 1)}, {"SERF_VALUE_KEY": b"a\0b"}]
+
+    def call(variables):
+        request = Call("sh", b"touch ran", variables={"SERF_EVENT": b"user"} | variables)
+        TaskRun(host.child, "sh", request, 100, lambda result: host.results.update(call=result))
+        return host.take_result("call").reason
+
+    for variables in wrong:
+        assert next(iter(variables)) in call(variables)
+        assert not (tmp_path / "ran").exists()
+    assert call({"SERF_USER_EVENT": b"x" * VARIABLE_LIMIT}) == ""
+    assert (tmp_path / "ran").exists()

@@ -147,3 +147,14 @@ def test_the_next_worker_discards_jobs_but_not_the_events_behind_them(feature):
     feature.exit()
     assert (feature.host.started, feature.results) == (["running", "manual"], [])
     assert not feature.read_ledger().invocations
+
+
+def test_the_pause_between_retries_doubles_up_to_five_minutes(feature):
+    feature.use_handler(retries=5, backoff=100)
+    feature.submit("a")
+    for attempts, pause in enumerate([100, 200, 300, 300], 1):
+        feature.exit(1)
+        feature.advance(pause - 1)
+        assert len(feature.host.runs) == attempts
+        feature.advance(1)
+        assert len(feature.host.runs) == attempts + 1
