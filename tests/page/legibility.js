@@ -19,5 +19,8 @@
     if (contrast < (isMark ? 3 : 4.5)) problems.push(`contrast ${contrast.toFixed(2)}: ${element.outerHTML}`);
     if (box.right > innerWidth) problems.push(`too wide: ${element.outerHTML}`);
   }
+  for (const card of document.querySelectorAll(".card")) {
+    if (card.scrollWidth > card.clientWidth) problems.push(`cut off: ${card.textContent}`);
+  }
   return problems;
 };

@@ -3,15 +3,24 @@
 import itertools
 import json
 import math
+import os
 import random
+import signal
 
 import pytest
 from playwright.sync_api import expect
 
-from tests.harness.commands import run_command
+from serfmp.client import Client
+from serfmp.discovery.page.timeline import EVENTS_LIMIT
+from tests.harness import eventually
+from tests.harness.commands import LIMIT_S, run_command
 from tests.harness.invented_members import fill
 
 pytestmark = pytest.mark.integration
+
+HIDE = """(value) => Object.defineProperty(document, "hidden", { value, configurable: true })
+    .dispatchEvent(new Event("visibilitychange"))"""
+"""A headless browser hides no tab by itself."""
 
 
 def test_a_lost_agent_is_reported_and_regained(open_tab, launch, loopback):
@@ -24,6 +33,8 @@ def test_a_lost_agent_is_reported_and_regained(open_tab, launch, loopback):
     expect(page.locator("#notice")).to_contain_text("No connection to the agent since")
     expect(page.locator("tbody")).to_contain_text("life=first")
     expect(tab.show().locator("h1")).to_have_text("The current state is unknown")
+    expect(tab.show("member?name=one").locator("main")).to_contain_text("The agent is unreachable")
+    expect(page.locator("main")).not_to_contain_text("Loading")
 
     tab.show("members")
     launch.serfmp("two", extra=[f"-http-addr={http}"])
@@ -56,9 +67,20 @@ def test_the_token_is_asked_for_and_is_in_no_address(open_tab, launch, loopback,
     assert page.context.storage_state() == {"cookies": [], "origins": []}
 
     agent.kill()
-    start("another")
+    agent = start("another")
     expect(field).to_be_focused()
     assert page.evaluate("sessionStorage.length") == 0
+
+    def enter(text, reason):
+        field.fill(text)
+        field.press("Enter")
+        expect(page.get_by_role("alert")).to_contain_text(reason)
+        expect(page.locator("h1")).to_have_text("This agent requires a token")
+
+    enter(" ", "Send the agent's")
+    enter("x" * 50_000, "The token does not match")
+    agent.kill()
+    enter("anything", "The agent is unreachable")
 
 
 @pytest.fixture
@@ -83,15 +105,63 @@ def test_a_hidden_tab_disconnects_and_catches_up(lone):
     agent, tab = lone
     page = tab.show("timeline")
     expect(page.locator("#link")).to_contain_text("live")
-    # A headless browser hides no tab by itself.
-    hide = """(value) => Object.defineProperty(document, "hidden", { value, configurable: true })
-        .dispatchEvent(new Event("visibilitychange"))"""
     with page.expect_event("requestfailed", lambda request: request.url.endswith("/events")):
-        page.evaluate(hide, True)
+        page.evaluate(HIDE, True)
     agent.event("meanwhile")
-    page.evaluate(hide, False)
+    page.evaluate(HIDE, False)
     expect(page.locator("tbody")).to_contain_text("meanwhile")
     expect(page.locator("#notice")).to_be_empty()
+
+
+def test_a_connection_that_is_lost_in_a_hidden_tab_is_dated_from_the_last_contact(open_tab, launch, loopback):
+    http = loopback.endpoint()
+    agent, tab = launch.serfmp("one", extra=[f"-http-addr={http}"]), open_tab(http, tolerated="net::ERR_")
+    tab.page.clock.set_fixed_time("2030-12-31T12:00:00")
+    page = tab.show("timeline")
+    expect(page.locator("#link")).to_contain_text("live")
+    page.evaluate(HIDE, True)
+    agent.kill()
+    page.clock.set_fixed_time("2031-01-02T12:00:00")
+    page.evaluate(HIDE, False)
+    expect(page.locator("#notice")).to_contain_text("No connection to the agent since Dec 31, 2030")
+
+
+def test_user_events_displace_no_change_and_a_crash_is_not_taken_for_calm(open_tab, launch, loopback):
+    http = loopback.endpoint()
+    agent, tab = launch.serfmp("one", extra=[f"-http-addr={http}"]), open_tab(http, tolerated="net::ERR_")
+    page = tab.show("timeline")
+    expect(page.locator("#link")).to_contain_text("live")
+    agent.set_tags({"version": "2"})
+    expect(page.locator("tbody")).to_contain_text("Member one version=2")
+    with Client(str(agent.options.rpc)) as client:
+        for number in range(520):
+            client.event("tick", b"number %d" % number, coalesce=False)
+    expect(page.locator("tbody tr").first).to_contain_text("tick number 519")
+    expect(page.locator(".pager")).to_contain_text(f"of {EVENTS_LIMIT + 1}")
+    page.get_by_label("Filter").fill("member changed")
+    expect(page.locator("tbody tr")).to_contain_text(["version=2"])
+    os.kill(*agent.pids_by_role()["discovery"], signal.SIGKILL)
+    # The new timeline may begin with the last events, if the killed process had not acknowledged them.
+    expect(page.locator(".empty")).to_be_visible()
+    expect(page.locator("main")).to_contain_text("Earlier ones are unknown")
+
+
+def test_see_all_lists_the_instances_and_back_returns_to_the_same_place(lone):
+    agent, tab = lone
+    agent.set_tags({f"svc.s{number}": "80:down" for number in range(20)} | {"svc.up": "80"})
+    tab.page.set_viewport_size({"width": 390, "height": 400})
+    page = tab.show()
+    page.get_by_role("link", name="See all 20").click()
+    expect(page.locator("h1")).to_have_text("Instances 20")
+    expect(page.locator("tbody tr").last).to_contain_text("its tag was set manually")
+    link = page.get_by_role("link", name="s9", exact=True)
+    link.scroll_into_view_if_needed()
+    position = page.evaluate("scrollY")
+    link.click()
+    expect(page.locator("h1")).to_have_text("s9")
+    page.go_back()
+    assert position > 400
+    eventually(lambda: page.evaluate("scrollY") == position, LIMIT_S, "the earlier scroll position")
 
 
 def test_empty_views_say_what_to_do(lone):

@@ -141,6 +141,11 @@ def to_json(value: object) -> bytes:
     return encoded if encoded.isascii() else json_text(value).encode()  # takes five times as long
 
 
+def describe_steps(steps: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
+    """Return advice, given as (purpose, command) pairs, in the form of a response and without duplicates."""
+    return [{"purpose": purpose, "command": command} for purpose, command in dict.fromkeys(steps)]
+
+
 def json_array(items: Iterable[bytes]) -> bytes:
     """Join encoded JSON values into a JSON array."""
     return b"[%s]" % b",".join(items)

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from serfmp.discovery.catalog import Catalog
-from serfmp.discovery.http.answers import to_json
+from serfmp.discovery.http.answers import describe_steps, to_json
 from serfmp.discovery.listings import CatalogNode, InstanceKey, Listing
-from serfmp.services.outages import find_outages, services_before_leave
+from serfmp.services.outages import Outage, find_outages, services_before_leave
+from serfmp.text.quoting import shell_line
+
+_PRUNE: Final = "If the service is retired, remove each of its members"
 
 
 class OutageWatch:
@@ -14,6 +19,9 @@ class OutageWatch:
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._departed: dict[str, list[str]] = {}
+        self._outages: list[Outage] = []
+        self._encoded: list[Outage] | None = None
+        """The outages that `_event` describes."""
         self._event = b""
         self._is_outdated = True
         for name, host in catalog.hosts.items():
@@ -21,17 +29,21 @@ class OutageWatch:
         catalog.on_host.append(self._on_host)
         catalog.on_listing.append(self._on_listing)
 
-    def current(self) -> bytes:
-        """Return the current outages as an encoded server-sent event."""
+    def outages(self) -> list[Outage]:
+        """Return the current outages."""
         if self._is_outdated:
             states = {
                 name: (listing.state for listing in service.listings.values())
                 for name, service in self._catalog.services.items()
             }
-            outages = find_outages(states, self._departed)
-            rows = [{"service": outage.service, "left": outage.left} for outage in outages]
-            self._event = b"event: outages\ndata: %s\n\n" % to_json({"outages": rows})
-            self._is_outdated = False
+            self._outages, self._is_outdated = find_outages(states, self._departed), False
+        return self._outages
+
+    def current(self) -> bytes:
+        """Return the current outages as an encoded server-sent event."""
+        if (outages := self.outages()) is not self._encoded:
+            self._event = b"event: outages\ndata: %s\n\n" % to_json({"outages": list(map(_describe, outages))})
+            self._encoded = outages
         return self._event
 
     def take_change(self) -> bytes:
@@ -51,3 +63,8 @@ class OutageWatch:
 
     def _on_listing(self, _key: InstanceKey, _listing: Listing | None) -> None:
         self._is_outdated = True
+
+
+def _describe(outage: Outage) -> dict[str, object]:
+    advice = [(_PRUNE, f"serfmp force-leave -prune {shell_line(outage.left[0])}")] if outage.left else []
+    return {"service": outage.service, "left": outage.left, "advice": describe_steps(advice)}

@@ -54,6 +54,22 @@ class SharedResults:
 
         Raise `RequestError` if the wait ends without a result, or the cache is full.
         """
+        result = self._refresh(key)
+        if result.is_collecting and request.may_wait:
+            return Wait(self._topic(key), PATIENCE)
+        if not result.body:
+            raise RequestError(202, "The agent is still collecting results; try again.")
+        return json_response(result.body)
+
+    def watch(self, key: str) -> bool:
+        """Keep a result fresh without waiting for it. Return whether the last one is recent enough to be used."""
+        try:
+            result = self._refresh(key)
+        except RequestError:
+            return False
+        return bool(result.body) and self._loop.clock() < result.fresh_until + KEPT_FOR
+
+    def _refresh(self, key: str) -> _Result:
         if key not in self._results and len(self._results) >= self._keys:
             self._drop(0.0)
             if len(self._results) >= self._keys:
@@ -68,11 +84,7 @@ class SharedResults:
             except Exception:
                 del self._results[key]
                 raise
-        if result.is_collecting and request.may_wait:
-            return Wait(self._topic(key), PATIENCE)
-        if not result.body:
-            raise RequestError(202, "The agent is still collecting results; try again.")
-        return json_response(result.body)
+        return result
 
     def _store(self, key: str, result: _Result, fields: Mapping[str, object], seconds: float) -> None:
         result.body = to_json({"at": time.time(), **fields})

@@ -1,1 +1,1 @@
-"""The web UI: `files` serves the front end in `static`; `routes`, `rollout_routes` and `timeline` supply its data."""
+"""The web UI: `files` serves the front end in `static`, which only lays out what the other modules supply."""

@@ -12,6 +12,7 @@ from serfmp.discovery.catalog import Catalog
 from serfmp.discovery.http.api import HttpApi
 from serfmp.model import registry_requests as requests
 from serfmp.model.doubt import Completeness, ValuesDoubt
+from serfmp.model.handler_reports import ABSENT, SERF
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import CoordinateRequest, DrainRequest, RoundTripsRequest
 from serfmp.model.values import ValueEntry
@@ -277,3 +278,13 @@ def test_an_invalid_write_is_logged_and_changes_nothing(api, target, body, statu
 def test_a_refusal_of_the_detector_has_the_status_that_consul_gives(api, target, error, status):
     api.detector.answer = lambda _request: (None, error)
     assert api.ask(f"/v1/agent/{target}", "PUT")[0] == status
+
+
+@pytest.mark.parametrize(("answer", "title"), [(ABSENT, "Asking the members…"), (SERF, "All is well")])
+def test_all_is_well_only_once_a_member_that_has_returned_was_asked(create, answer, title):
+    api = create()
+    for name in ("own", "dead"):
+        api.add(name)
+    api.detector.answer = lambda _request: ({"own": SERF, "near": SERF, "dead": answer}, "")
+    api.get("/handlers")
+    assert api.get("/overview")["verdict"]["title"] == title

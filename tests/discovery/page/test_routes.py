@@ -10,8 +10,12 @@ import jsonschema
 import pytest
 
 from serfmp.client import Client
-from serfmp.discovery.page.rollout_routes import FOLLOWED_LIMIT, PAUSE
+from serfmp.config.settings import AgentConfig
+from serfmp.discovery.http.access import Access
+from serfmp.discovery.page.rollout_routes import FOLLOWED_LIMIT, LISTED_LIMIT, PAUSE, select_listed
 from serfmp.discovery.page.routes import LOCAL_PERIOD
+from serfmp.rollout.messages import RolloutTask
+from serfmp.rollout.progress import RolloutStatus, RolloutSummary
 from serfmp.system.user import user_at_host
 from tests.harness import Launcher, LoopbackAllocator, eventually, processes
 from tests.harness.agents import ROOT
@@ -127,7 +131,7 @@ def test_values_have_their_writer_and_size(directory, fleet):
         client.set_value("gone", b"x")
         client.delete_value("gone")
         version = client.set_value("app/color", b"green").version
-        for key, value in {"binary": b"\xff", "fits": b"x" * 128, "long": b"x" * 129}.items():
+        for key, value in {"binary": b"\xff", "fits": b"x" * 128, "long": "€".encode() * 99 + b"End"}.items():
             client.set_value(key, value)
     first = {
         "key": "app/color",
@@ -136,10 +140,13 @@ def test_values_have_their_writer_and_size(directory, fleet):
         "size": 5,
         "by": user_at_host(),
         "value": "green",
+        "preview": "green",
     }
     contents = ["green", None, "x" * 128, None]
     answer = read(directory, "/values", lambda answer: [row["value"] for row in answer["values"]] == contents)
     assert answer["values"][0] == first
+    assert [row["preview"] for row in answer["values"][1:]] == [None, "x" * 128, "€" * 85 + "…"]
+    assert [row["key"] for row in read(directory, "/values?q=end+web2")["values"]] == ["long"]
 
 
 def test_the_timeline_and_why_tell_of_a_member_that_is_killed(launch, loopback):
@@ -167,6 +174,7 @@ def test_the_timeline_and_why_tell_of_a_member_that_is_killed(launch, loopback):
     with follow(directory) as later:
         _, snapshot = next(later)
     jsonschema.validate(snapshot, schemas["snapshot"])
+    assert seen[-1]["detail"] == "private"
     assert (snapshot["timeline"], snapshot["orchestration"]) == (seen, False)
     why = read(directory, "/why?node=b%2F%3Ci%3E%26")
     first, *lines = run_command(directory.agent, "why", "b/<i>&", program=SERFMP).stdout.splitlines()
@@ -192,7 +200,7 @@ def test_more_user_events_than_the_window_of_the_detector_reach_the_timeline(lau
 def test_a_rollout_is_shown_while_it_runs_when_it_has_stopped_and_at_its_end(directory, fleet):
     def wait_for(status, states):
         def list_newest(answer):
-            return [(one["status"], one["states"]) for one in answer["rollouts"][:1]]
+            return [(one["status"], one["counts"]) for one in answer["rollouts"][:1]]
 
         return read(directory, "/rollouts", lambda answer: list_newest(answer) == [(status, states)])["rollouts"][0]
 
@@ -210,17 +218,18 @@ def test_a_rollout_is_shown_while_it_runs_when_it_has_stopped_and_at_its_end(dir
     )
     command = fleet.spawn("web2", "deploy", "v2")
     try:
-        rollout = wait_for("running", {"ok": 1, "running": 1})
+        rollout = wait_for("running", {"ok": 1, "running": 1, "waiting": 1})
         assert (rollout["name"], rollout["payload"], rollout["origin"], rollout["size"]) == ("deploy", "v2", "web2", 3)
+        assert rollout["states"] == {"ok": 1, "running": 1}, "a node without orchestration has no record yet"
         wait_nodes("ok", "running", "waiting")
     finally:
         release.touch()
         finish(command)
-    wait_for("stopped", {"ok": 1, "failed": 1})
+    wait_for("stopped", {"ok": 1, "failed": 1, "waiting": 1})
     failed = wait_nodes("ok", "failed", "waiting")[1]
     assert (failed["code"], failed["detail"].endswith(": no")) == (3, True)
     assert fleet.run("web1", "-abort", rollout["id"]).returncode == 0
-    wait_for("ended", {"ok": 1, "failed": 1})
+    wait_for("ended", {"ok": 1, "failed": 1, "skipped": 1})
     wait_nodes("ok", "failed", "skipped")
     assert fleet.run("web1", "deploy", "v3").returncode == 0
     assert wait_for("ok", {"ok": 3})["payload"] == "v3"
@@ -237,8 +246,31 @@ def test_a_rollout_stays_ok_when_one_of_its_nodes_dies(launch, loopback, tmp_pat
     other.kill()
     directory.agent.wait_statuses({"a": "alive", "b": "failed"}, DEADLINE_S)
     now = time.time()
-    assert read(directory, "/rollouts", lambda answer: answer["at"] > now)["rollouts"] == [rollout]
+    (later,) = read(directory, "/rollouts", lambda answer: answer["at"] > now)["rollouts"]
+    assert (later["status"], later["counts"]) == ("ok", {"ok": 1, "unknown": 1})
     assert [one["state"] for one in read(directory, f"/rollouts/{rollout['id']}")["nodes"]] == ["ok", "unknown"]
+
+
+def test_an_unfinished_rollout_stays_in_the_list():
+    task = RolloutTask("00000000", "deploy", b"", 1, 0, 0, False, 0, "a", 1)
+    old = [RolloutSummary(task, {}, (), status) for status in RolloutStatus]
+    newer = [RolloutSummary(task, {}, (), RolloutStatus.OK)] * LISTED_LIMIT
+    assert [one.status for one in select_listed(old + newer)[LISTED_LIMIT:]] == ["stopped", "paused", "running"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_shown"),
+    [
+        ({}, True),
+        ({"rpc_addr": "unix:/run/private/rpc"}, False),
+        ({"rpc_tls_ca": "ca.pem"}, False),
+        ({"rpc_tls_ca": "ca.pem", "read_token": "secret"}, True),
+        ({"rpc_addr": "unix:/run/private/rpc", "rpc_auth": "secret"}, True),
+    ],
+)
+def test_payloads_are_hidden_from_http_clients_that_rpc_would_not_admit(settings, is_shown):
+    config = AgentConfig("n", http_addr="127.0.0.1:8500", **settings)
+    assert Access(config, print, checks_host=True).shows_payloads == is_shown
 
 
 def test_requests_share_the_queries_for_rollouts_and_none_is_sent_without_one(directory):

@@ -4,7 +4,14 @@ import itertools
 
 import pytest
 
-from serfmp.discovery.page.timeline import AGE_LIMIT, CHANGES_LIMIT, EVENTS_LIMIT, Timeline
+from serfmp.discovery.page.timeline import (
+    AGE_LIMIT,
+    CHANGES_LIMIT,
+    DETAIL_LENGTH,
+    EVENTS_LIMIT,
+    TAG_CHANGES_LIMIT,
+    Timeline,
+)
 from serfmp.model.members import Member, MemberStatus
 from tests.discovery.catalogs import make_member, offer
 
@@ -25,7 +32,9 @@ def member(status, tags=WEB, name="a"):
         (member("alive"), member("leaving"), []),
         (member("leaving"), member("left"), ["leave"]),
         (member("failed"), member("failed", {}), []),
-        (member("alive"), member("alive", WEB | {"role": "db"}), []),
+        (member("alive"), member("alive", WEB | {"role": "db"}), ["tags"]),
+        (member("failed"), member("alive", {"svc.web": "80:down"}), ["join", "service web failing"]),
+        (None, member("alive", {"svc.web": "80:down"}), ["join", "service web failing"]),
         (member("alive"), member("alive", {"svc.web": "80:down"}), ["service web failing"]),
         (member("alive"), member("alive", {"svc.web": "80:down", "drain": "1"}), ["service web draining"]),
         (member("alive"), member("alive", {"svc.db": "1"}), ["service db passing", "service web removed"]),
@@ -44,15 +53,28 @@ def test_each_instance_of_a_service_has_its_own_entries():
     assert [(one.id, one.state) for one in timeline.entries()] == [("a", "warning"), ("b", "removed")]
 
 
-def test_the_oldest_entries_are_dropped_and_user_events_displace_no_change():
+def test_the_oldest_entries_are_dropped_and_events_and_tags_displace_no_change():
     timeline = Timeline(itertools.count().__next__)
     for number in range(CHANGES_LIMIT + 1):
         timeline.add_change(None, member("alive", name=str(number)))
     for _ in range(CHANGES_LIMIT + EVENTS_LIMIT):
         timeline.add_event("deploy")
+    for _ in range(CHANGES_LIMIT):
+        timeline.add_change(member("alive"), member("alive", WEB | {"load": "1"}))
     entries = timeline.entries()
-    assert [one.kind for one in entries] == ["join"] * CHANGES_LIMIT + ["event"] * EVENTS_LIMIT
+    assert [one.kind for one in entries] == ["join"] * CHANGES_LIMIT + ["event"] * EVENTS_LIMIT + [
+        "tags"
+    ] * TAG_CHANGES_LIMIT
     assert entries[0].node == "1"
+
+
+def test_payloads_and_tag_changes_are_cut_to_a_line():
+    timeline = Timeline(lambda: 1.0)
+    timeline.add_change(member("alive", {"a": "1", "b": "1", "c": "1"}), member("alive", {"a": "2", "c": "1", "d": ""}))
+    for payload in (b'{\n  "v": 2\n}\n', b"\xff", b"x" * 500):
+        timeline.add_event("deploy", payload)
+    details = ["a=2, b removed, d=", '{ "v": 2 }', r"\xff", "x" * (DETAIL_LENGTH - 1) + "…"]
+    assert [one.detail for one in timeline.entries()] == details
 
 
 def test_an_old_entry_expires():
@@ -61,6 +83,6 @@ def test_an_old_entry_expires():
     timeline.add_event("old")
     now[0] = AGE_LIMIT + 1
     timeline.add_event("new")
-    timeline.on_change.append(reports.append)
+    timeline.on_drop.append(lambda entry: reports.append(entry.name))
     timeline.expire()
-    assert ([one.name for one in timeline.entries()], reports) == (["new"], [None])
+    assert ([one.name for one in timeline.entries()], reports) == (["new"], ["old"])

@@ -11,6 +11,11 @@ const SILENCE_MS = 20000;
 /** Maximum time of any other request. */
 const ANSWER_MS = 10000;
 
+/** Least pause of a poll that is repeated after each change of the cluster. */
+const FOLLOW_MS = 200;
+
+const UNREACHABLE = "The agent is unreachable.";
+
 const TOKEN_KEY = "serfmp-token";
 
 class Refusal extends Error {
@@ -46,7 +51,7 @@ async function readEvents(response, onEvent, onChunk) {
 }
 
 export class Agent {
-  /** One of "connecting", "live", "lost" and "locked", which waits for a token. */
+  /** One of "connecting", "live", "lost" and "locked", which lasts until the agent accepts a token. */
   state = "connecting";
   /** What the agent said when it refused the last connection. */
   reason = "";
@@ -56,6 +61,9 @@ export class Agent {
   #token = storage()?.getItem(TOKEN_KEY) ?? "";
   #connection;
   #retry;
+  /** Seconds since the epoch at which the agent last sent something, on any connection. */
+  #heardAt = 0;
+  #changes = 0;
   #polls = new Map();
   #onEvent;
   #onChange;
@@ -79,10 +87,9 @@ export class Agent {
     this.#connection = connection;
     if (this.state === "live") this.#enter("connecting");
     if (document.hidden) return;
-    let heardAt = this.state === "lost" ? this.gap.from : Date.now() / 1000;
     let silence = setTimeout(() => connection.abort(), ANSWER_MS);
     const onChunk = () => {
-      heardAt = Date.now() / 1000;
+      this.#heardAt = Date.now() / 1000;
       clearTimeout(silence);
       silence = setTimeout(() => connection.abort(), SILENCE_MS);
     };
@@ -100,21 +107,25 @@ export class Agent {
     const wasSilent = connection.signal.aborted;
     connection.abort();
     if (connection !== this.#connection) return;
-    if (refusal?.status === 401 || (refusal?.status === 403 && this.#token)) {
+    if (this.state === "locked" || refusal?.status === 401 || (refusal?.status === 403 && this.#token)) {
       this.#token = "";
       storage()?.removeItem(TOKEN_KEY);
-      this.#enter("locked", refusal.message);
+      this.#polls.clear();
+      this.#enter("locked", refusal?.message ?? UNREACHABLE);
       return;
     }
-    if (this.state !== "lost") this.gap = { from: wasSilent ? heardAt : Date.now() / 1000, to: 0 };
+    // Only a stream that breaks tells when it did. A hidden tab has none.
+    const brokeNow = (this.state === "live" && !wasSilent) || !this.#heardAt;
+    if (this.state !== "lost") this.gap = { from: brokeNow ? Date.now() / 1000 : this.#heardAt, to: 0 };
     this.#enter("lost", refusal?.message);
     this.#retry = setTimeout(() => this.connect(), RETRY_MS);
   }
 
   /** Return `{data, error}`, the last answer for a path. It is asked for again and again until `endUnusedPolls`. */
-  poll(path, periodMs = 2000) {
+  poll(path, periodMs = 2000, { followsChanges = false } = {}) {
     if (!this.#polls.has(path)) this.#polls.set(path, { data: undefined, error: "" });
-    const poll = Object.assign(this.#polls.get(path), { isUsed: true, periodMs });
+    const poll = Object.assign(this.#polls.get(path), { isUsed: true, periodMs, followsChanges });
+    if (this.state === "lost" && !poll.data) poll.error = UNREACHABLE;
     if (!poll.isRunning) this.#repeat(path, poll);
     return poll;
   }
@@ -140,6 +151,7 @@ export class Agent {
   async #repeat(path, poll) {
     poll.isRunning = true;
     while (this.state === "live" && this.#polls.get(path) === poll) {
+      const changes = this.#changes;
       let pauseMs = RETRY_MS;
       try {
         poll.data = await (await this.#get(path, AbortSignal.timeout(ANSWER_MS))).json();
@@ -147,10 +159,15 @@ export class Agent {
         pauseMs = poll.periodMs;
       } catch (error) {
         // With 202, the agent is still collecting the answer.
-        if (error.status !== 202) poll.error = error instanceof Refusal ? error.message : "The agent is unreachable.";
+        if (error.status === 202) poll.error = "";
+        else poll.error = error instanceof Refusal ? error.message : UNREACHABLE;
       }
       this.#onChange();
-      await new Promise((resolve) => setTimeout(resolve, pauseMs));
+      const stepMs = poll.followsChanges ? FOLLOW_MS : pauseMs;
+      do {
+        await new Promise((resolve) => setTimeout(resolve, stepMs));
+        pauseMs -= stepMs;
+      } while (pauseMs > 0 && changes === this.#changes);
     }
     poll.isRunning = false;
   }
@@ -174,6 +191,7 @@ export class Agent {
 
   #receive(kind, data) {
     this.#onEvent(kind, data);
+    this.#changes++;
     if (kind === "snapshot") {
       if (this.#token) storage()?.setItem(TOKEN_KEY, this.#token);
       if (this.gap.from && !this.gap.to) this.gap.to = Date.now() / 1000;

@@ -1,8 +1,5 @@
 // The page's copy of the cluster, which the events of the stream keep current.
 
-/** Maximum number of entries of the timeline, as in the agent. */
-export const TIMELINE_LIMIT = 500;
-
 /** Return a key that sorts `web2` before `web10`. Comparing such keys is much faster than `Intl.Collator`. */
 export function natural(text) {
   return text.toLowerCase().replace(/\d+/g, (digits) => digits.padStart(8, "0"));
@@ -44,15 +41,20 @@ export class Cluster {
   members = new Map();
   /** The services without a passing instance. Each has `left`: its former members, if it has no instance at all. */
   outages = [];
+  /** For each service, pairs of a state and its number of instances. */
+  tallies = new Map();
+  /** The overview with which the stream began, so that it needs no request. Undefined after any change. */
+  firstOverview;
   /** Why the agent may not know all instances; empty if it is sure. */
   doubt = "";
   /** The services for which the agent answers with their last list. */
   kept = [];
   /** Oldest first. */
   timeline = [];
+  /** Seconds since the epoch at which the agent began its timeline. */
+  timelineBegan = 0;
 
   #sorted;
-  #entries = 0;
 
   /** Return the members in the order of their names. */
   sortedMembers() {
@@ -68,6 +70,8 @@ export class Cluster {
   }
 
   apply(kind, data) {
+    const { firstOverview } = this;
+    this.firstOverview = undefined;
     switch (kind) {
       case "snapshot":
         Object.assign(this, {
@@ -76,12 +80,13 @@ export class Cluster {
           doubt: data.doubt,
           kept: data.kept,
           members: new Map(),
-          timeline: [],
+          timeline: data.timeline,
+          timelineBegan: data.timeline_began,
         });
         this.#sorted = undefined;
         for (const member of data.members) this.apply("member", member);
         for (const instance of data.services) this.apply("service", instance);
-        for (const entry of data.timeline) this.apply("timeline", entry);
+        this.firstOverview = firstOverview;
         break;
       case "member":
         Object.assign(this.#change(data.name), data);
@@ -99,12 +104,24 @@ export class Cluster {
       case "doubt":
         Object.assign(this, { doubt: data.doubt, kept: data.kept });
         break;
+      case "overview":
+        this.firstOverview = data;
+        break;
       case "outages":
         this.outages = data.outages;
         break;
       case "timeline":
-        this.timeline.push({ ...data, number: this.#entries++ });
-        if (this.timeline.length > TIMELINE_LIMIT) this.timeline.shift();
+        this.timeline.push(data);
+        break;
+      case "timeline-dropped":
+        this.timeline = this.timeline.filter(({ number }) => !data.numbers.includes(number));
+        break;
+      case "tallies":
+        if (data.complete) this.tallies.clear();
+        for (const [service, states] of Object.entries(data.services)) {
+          if (Object.keys(states).length) this.tallies.set(service, Object.entries(states));
+          else this.tallies.delete(service);
+        }
         break;
     }
   }

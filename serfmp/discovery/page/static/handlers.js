@@ -3,17 +3,6 @@
 import { table } from "./table.js";
 import * as ui from "./widgets.js";
 
-/** Return the number of a report's handlers that are not ok. It may list fewer. */
-export function countTroubled({ counts }) {
-  return Object.entries(counts).reduce((sum, [state, number]) => sum + (state === "ok" ? 0 : number), 0);
-}
-
-/** Return the listed handlers of all reports, the worst first. */
-export function listHandlers(reports) {
-  const rows = reports.flatMap(({ node, handlers }) => handlers.map((handler) => ({ node, ...handler })));
-  return rows.sort((a, b) => ui.rankOf(a.state) - ui.rankOf(b.state));
-}
-
 /** Return a table of handlers. `at` is the time of their reports. */
 export function handlerTable(rows, at, { withMember }) {
   const columns = [
@@ -31,10 +20,8 @@ export function handlerTable(rows, at, { withMember }) {
 export function memberHandlers(agent, name) {
   const show = ({ at, error, nodes: [report] }) => {
     if (!report || report.error) return ui.body(ui.paragraph(ui.state("unknown"), " ", report?.error ?? error));
-    const [rows, troubled, ok] = [listHandlers([report]), countTroubled(report), report.counts.ok ?? 0];
-    const summary = troubled + ok ? `${ui.number(ok)} of ${ui.count(troubled + ok, "handler")} ok.` : "No handlers.";
-    const remedy = troubled > 0 && [" On that host, ", ui.code("serfmp doctor"), " prints the remedy."];
-    return [rows.length > 0 && handlerTable(rows, at, { withMember: false }), ui.body(ui.paragraph(summary, remedy))];
+    const rows = report.handlers.length > 0 && handlerTable(report.handlers, at, { withMember: false });
+    return [rows, ui.body(ui.paragraph(report.summary), ui.advice(report.advice))];
   };
   const poll = agent.poll(`handlers?${new URLSearchParams({ node: name })}`, 3000);
   return ui.card("Handlers", null, ui.answer(poll, show));

@@ -8,7 +8,7 @@ import { membersView, memberView } from "./members.js";
 import { overviewView } from "./overview.js";
 import { rolloutsView, rolloutView } from "./rollouts.js";
 import { href, Route } from "./route.js";
-import { servicesView, serviceView } from "./services.js";
+import { instancesView, servicesView, serviceView } from "./services.js";
 import { timelineView } from "./timeline.js";
 import { valuesView } from "./values.js";
 import * as ui from "./widgets.js";
@@ -17,7 +17,7 @@ import * as ui from "./widgets.js";
 const SECTIONS = [
   { title: "Overview", views: { "": overviewView } },
   { title: "Members", views: { members: membersView, member: memberView } },
-  { title: "Services", views: { services: servicesView, service: serviceView } },
+  { title: "Services", views: { services: servicesView, service: serviceView, instances: instancesView } },
   { title: "Map", views: { map: mapView } },
   { title: "Timeline", views: { timeline: timelineView } },
   { title: "Rollouts", views: { rollouts: rolloutsView, rollout: rolloutView } },
@@ -30,6 +30,9 @@ const UPDATE_MS = 100;
 /** Time for which the page tells of a gap after it has ended. */
 const GAP_NOTICE_MS = 10000;
 
+/** Longer tokens would not fit into the head of a request. */
+const TOKEN_LENGTH = 4096;
+
 const main = document.querySelector("main");
 const cluster = new Cluster();
 const agent = new Agent((kind, data) => cluster.apply(kind, data), scheduleUpdate);
@@ -37,12 +40,30 @@ let route = new Route(location.hash);
 let updatedAt = -Infinity;
 let [updateTimer, noticeTimer] = [];
 
+/** The scroll position at which each entry of the history was left, by the key in its state. */
+const positions = new Map();
+let entryKey = markEntry();
+/** The position to return to. It stays set until the view has loaded enough to reach it. */
+let wantedScroll;
+
+/** Return the key of the current entry of the history. A new entry gets one. */
+function markEntry() {
+  if (!history.state) history.replaceState(Math.random(), "");
+  return history.state;
+}
+
 function scheduleUpdate() {
   updateTimer ??= setTimeout(update, updatedAt + UPDATE_MS - performance.now());
 }
 
 function login() {
-  const field = { type: "password", required: "", autocomplete: "current-password", id: "token" };
+  const field = {
+    type: "password",
+    required: "",
+    maxlength: TOKEN_LENGTH,
+    autocomplete: "current-password",
+    id: "token",
+  };
   return html(
     "form",
     { class: "card login" },
@@ -100,15 +121,20 @@ function update() {
   if (!hadLogin) document.getElementById("token")?.focus();
   document.title = visible([route.get("name"), section?.title, cluster.node, "serfmp"].filter(Boolean).join(" · "));
   agent.endUnusedPolls();
+  if (wantedScroll !== undefined) window.scrollTo(0, wantedScroll);
+  if (window.scrollY >= wantedScroll - 1) wantedScroll = undefined;
   updatedAt = performance.now();
 }
 
 window.addEventListener("hashchange", () => {
   const before = route;
   route = new Route(location.hash);
+  positions.set(entryKey, window.scrollY);
+  entryKey = markEntry();
+  wantedScroll = positions.get(entryKey);
   update();
   if (["name", "id", "page"].some((name) => route.get(name) !== before.get(name)) || route.view !== before.view) {
-    window.scrollTo(0, 0);
+    if (!positions.has(entryKey)) window.scrollTo(0, 0);
     if (!document.activeElement.closest("nav")) main.focus({ preventScroll: true });
   }
 });
@@ -118,7 +144,7 @@ main.addEventListener("input", ({ target }) => {
   const address = route.with({ [target.name]: target.value });
   route = new Route(address);
   update();
-  history.replaceState(null, "", address);
+  history.replaceState(entryKey, "", address);
 });
 
 main.addEventListener("submit", (event) => {
@@ -134,6 +160,12 @@ document.addEventListener("keydown", (event) => {
   event.preventDefault();
   field.focus();
 });
+
+// The browser would restore the position before the view is there.
+history.scrollRestoration = "manual";
+for (const kind of ["wheel", "touchstart", "keydown", "pointerdown"]) {
+  window.addEventListener(kind, () => (wantedScroll = undefined), { passive: true });
+}
 
 document.getElementById("skip").addEventListener("click", () => main.focus());
 window.addEventListener("resize", scheduleUpdate);

@@ -3,74 +3,75 @@
 import { natural } from "./cluster.js";
 import { html } from "./dom.js";
 import { href } from "./route.js";
-import { pagedTable, table } from "./table.js";
+import { filterShown, nothingMatches, pagedTable, table } from "./table.js";
 import * as ui from "./widgets.js";
 
 /** Maximum number of problems that are listed. Each silent node is one. */
 const PROBLEM_ROWS = 5;
 
-/** Return pairs of a state and its number of nodes. Nodes whose record was not found are unreported. */
-function countStates({ states, size }) {
-  const silent = size - Object.values(states).reduce((sum, nodes) => sum + nodes, 0);
-  return Object.entries({ ...states, unreported: silent }).filter(([, nodes]) => nodes > 0);
-}
-
-/** Return who has started a rollout. Older commands leave only the node of their agent. */
+/** Return who has started a rollout. Records from early releases have only the node of their agent. */
 function author({ user, host, origin }) {
   return user || host ? `${user}@${host}` : origin;
 }
 
-function progress(rollout) {
-  return html("div", { class: "progress" }, ui.bar(countStates(rollout)), ui.tally(countStates(rollout)));
+function progress({ counts }) {
+  return html("div", { class: "progress" }, ui.bar(Object.entries(counts)), ui.tally(Object.entries(counts)));
 }
 
-export function rolloutTable(rollouts) {
-  const name = ({ id, name: text, payload, rollback }) => [
-    ui.link(href("rollout", { id }), text),
-    " ",
-    payload && ui.code(payload),
-    rollback && ui.faint(" rollback"),
-  ];
-  const columns = [
-    { title: "Rollout", cell: name },
-    { title: "State", cell: (rollout) => ui.state(rollout.status) },
-    { title: "Started", cell: (rollout) => [ui.time(rollout.created), ui.faint(" by ", author(rollout))] },
-    { title: "Nodes", class: "wide third", cell: progress },
-  ];
-  return table(columns, rollouts, (rollout) => rollout.id);
-}
+const rolloutName = ({ id, name, payload, rollback }) => [
+  ui.link(href("rollout", { id }), name),
+  " ",
+  payload && ui.code(payload),
+  rollback && ui.faint(" rollback"),
+];
 
-/** Return the hosts that lack a kept release, each with that release. */
-export function lackingHosts(kept = []) {
-  return kept.flatMap((release) => release.lacking.map((host) => ({ ...host, release })));
-}
+const ROLLOUT_COLUMNS = [
+  { title: "Rollout", cell: rolloutName },
+  { title: "State", cell: (rollout) => ui.state(rollout.status_text) },
+  { title: "Started", cell: (rollout) => [ui.time(rollout.created), ui.faint(" by ", author(rollout))] },
+  { title: "Nodes", class: "wide third", cell: progress },
+];
+
+export const rolloutTable = (rollouts) => table(ROLLOUT_COLUMNS, rollouts, (rollout) => rollout.id);
 
 const releaseName = ({ name, payload }) => [name, " ", payload && ui.code(payload)];
 
-export function lackingTable(hosts) {
-  const columns = [
-    { title: "Node", cell: (row) => ui.memberLink(row.node) },
-    { title: "Lacks", cell: (row) => releaseName(row.release) },
-    { title: "State", cell: (row) => ui.state(row.state) },
-    { title: "Reason", class: "wide", cell: (row) => row.detail },
-  ];
-  return table(columns, hosts, (row) => `${row.release.name} ${row.node}`);
-}
+const LACKING_COLUMNS = [
+  { title: "Node", cell: (row) => ui.memberLink(row.node) },
+  { title: "Lacks", class: "labeled", cell: (row) => releaseName(row.release) },
+  { title: "State", cell: (row) => ui.state(row.state) },
+  { title: "Reason", class: "wide", cell: (row) => row.detail },
+];
 
-function keptCards(kept = []) {
-  const share = ({ hosts, lacking }) => `${ui.number(hosts - lacking.length)} of ${ui.count(hosts, "host")}`;
-  const previous = (one) => one.previous && [ui.code(one.previous), one.undoes_previous && ui.faint(" rolled back")];
-  const columns = [
-    { title: "Release", cell: releaseName },
-    { title: "Rollout", cell: ({ id }) => ui.link(href("rollout", { id }), id) },
-    { title: "Previous", cell: previous },
-    { title: "Installed on", class: "wide", cell: share },
-  ];
-  const hosts = lackingHosts(kept);
-  const releases = table(columns, kept, (release) => release.name);
+export const lackingTable = (hosts) => table(LACKING_COLUMNS, hosts, (row) => `${row.release.name} ${row.node}`);
+
+const previous = (one) => one.previous && [ui.code(one.previous), one.undoes_previous && ui.faint(" rolled back")];
+
+const KEPT_COLUMNS = [
+  { title: "Release", cell: releaseName },
+  {
+    title: "Rollout",
+    class: "labeled",
+    cell: ({ id }) => html("a", { class: "whole", href: href("rollout", { id }) }, id),
+  },
+  { title: "Previous", class: "labeled", cell: previous },
+  {
+    title: "Installed on",
+    class: "wide labeled",
+    cell: (one) => `${ui.number(one.installed)} of ${ui.count(one.hosts, "host")}`,
+  },
+];
+
+function keptCards(route, kept = []) {
+  const releases = filterShown(route, KEPT_COLUMNS, kept);
+  const lacking = kept.flatMap((release) => release.lacking.map((host) => ({ ...host, release })));
+  const hosts = filterShown(route, LACKING_COLUMNS, lacking);
+  const advice = ui.advice(kept.flatMap((release) => release.advice));
+  const listed = table(KEPT_COLUMNS, releases, (release) => release.name);
   return [
-    kept.length > 0 && ui.card("Desired releases", null, releases),
-    hosts.length > 0 && ui.card("Hosts missing a desired release", null, lackingTable(hosts)),
+    releases.length > 0 && ui.card("Desired releases", null, listed),
+    hosts.length > 0 &&
+      ui.card("Hosts missing a desired release", null, lackingTable(hosts), advice && ui.body(advice)),
   ];
 }
 
@@ -87,7 +88,8 @@ const RELEASE_COLUMNS = [
 ];
 
 function releasesCard(route, releases = []) {
-  const hosts = releases.flatMap((release) => release.nodes.map((node) => ({ ...release, node })));
+  const all = releases.flatMap((release) => release.nodes.map((node) => ({ ...release, node })));
+  const hosts = route.filter(all, (row) => `${row.node} ${row.state} ${row.name} ${row.label} ${row.payload}`);
   const key = (row) => `${row.name} ${row.node}`;
   return hosts.length > 0 && ui.card("Releases by host", null, pagedTable(route, RELEASE_COLUMNS, hosts, key));
 }
@@ -110,10 +112,15 @@ export function rolloutsView({ cluster, agent, route }) {
     ", and run ",
     ui.code("serfmp rollout deploy v2"),
   ];
-  const show = ({ rollouts }) => (rollouts.length ? rolloutTable(rollouts) : ui.empty("No rollouts yet", advice, "."));
+  const show = ({ rollouts }) => {
+    if (!rollouts.length) return ui.empty("No rollouts yet", advice, ".");
+    const rows = filterShown(route, ROLLOUT_COLUMNS, rollouts, (rollout) => rollout.id);
+    return rows.length ? rolloutTable(rows) : nothingMatches(route);
+  };
   const list = ui.card(null, null, ui.answer(poll, show));
   const { kept, releases, problems = [] } = poll.data ?? {};
-  return [title, ...keptCards(kept), list, releasesCard(route, releases), problemList(problems)];
+  const filter = ui.controls(ui.search(route, "name, release, state, node or ID"));
+  return [title, filter, ...keptCards(route, kept), list, releasesCard(route, releases), problemList(problems)];
 }
 
 const NODE_COLUMNS = [
@@ -125,10 +132,8 @@ const NODE_COLUMNS = [
   { title: "Last output", class: "wide", cell: (row) => row.detail && html("pre", {}, row.detail) },
 ];
 
-function summary(rollout, { absent = {}, problems = [], remedies = [], repair = "" }) {
-  const isWaiting = ["stopped", "paused"].includes(rollout.status);
+function summary({ rollout, absent, problems, advice }) {
   const missing = Object.entries(absent).map(([node, status]) => `${node} (${status})`);
-  const command = (flag) => ui.code(`serfmp rollout -${flag} ${rollout.id}`);
   const facts = ui.facts([
     ["ID", ui.code(rollout.id)],
     ["Payload", rollout.payload && [ui.code(rollout.payload), rollout.rollback && ui.faint(" rollback")]],
@@ -136,27 +141,26 @@ function summary(rollout, { absent = {}, problems = [], remedies = [], repair = 
     ["By", rollout.user && author(rollout)],
     ["Service", rollout.service],
     ["Nodes", progress(rollout)],
-    ["Not included", missing.join(", ")],
+    ["Down or left", missing.join(", ")],
     ["Problems", problems.join("; ")],
-    ...(repair ? [["Needs repair", `${repair}.`]] : []),
-    ...remedies.map((one) => [one.purpose, ui.code(one.command)]),
-    ["To resume", isWaiting && command("resume")],
-    ["To abort", isWaiting && command("abort")],
   ]);
-  return ui.card(null, null, ui.body(facts));
+  return [
+    ui.card(null, null, ui.body(facts)),
+    advice.length > 0 && ui.card("What to do", null, ui.body(ui.advice(advice))),
+  ];
 }
 
 export function rolloutView({ cluster, agent, route }) {
   if (!cluster.hasOrchestration) return rolloutsView({ cluster });
   const id = route.get("id");
-  const rollout = agent.poll("rollouts").data?.rollouts.find((one) => one.id === id);
   const missing = (error) => ui.empty("Rollout not found", error, " ", ui.link(href("rollouts"), "See all"));
   const show = ({ error, nodes }) =>
     nodes.length ? pagedTable(route, NODE_COLUMNS, nodes, (row) => row.node) : missing(error);
   const poll = /^\w+$/.test(id) && agent.poll(`rollouts/${id}`);
+  const rollout = poll.data?.rollout;
   return [
-    html("h1", {}, `Rollout ${rollout?.name ?? id} `, rollout && ui.state(rollout.status)),
-    rollout && summary(rollout, poll.data ?? {}),
+    html("h1", {}, `Rollout ${rollout?.name ?? id} `, rollout && ui.state(rollout.status_text)),
+    rollout && summary(poll.data),
     ui.card("Progress by node", null, poll ? ui.answer(poll, show) : missing("")),
   ];
 }

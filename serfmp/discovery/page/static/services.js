@@ -1,6 +1,6 @@
 // The list of services, the instances of one, why instances are down, and the results of the local checks.
 
-import { groupBy, idOf, keyOf, natural } from "./cluster.js";
+import { idOf, keyOf, natural } from "./cluster.js";
 import { html } from "./dom.js";
 import { href } from "./route.js";
 import { pagedTable, table } from "./table.js";
@@ -34,68 +34,64 @@ export const INSTANCE = {
   address: { title: "Address", class: "mono", cell: hostAndPort },
 };
 
-const hasCause = ({ state }) => state === "failing" || state === "draining";
-
-/** Return the checks that are not passing, as the record of the instance has them. */
-function recordedCauses({ checks = [] }) {
-  const line = ({ name, state, notes }) => html("div", {}, ui.code(name), ` ${state}`, notes && `: ${notes}`);
-  return checks.filter(({ state }) => state !== "passing").map(line);
+function explanation({ drain, checks, recorded, unknown }) {
+  const result = ({ check, text, output }) =>
+    html("div", {}, ui.code(check), " ", text, output.trim() && html("pre", {}, output.trimEnd()));
+  const line = (text) => text && html("div", {}, text);
+  return [line(drain), checks.map(result), recorded.map(line), unknown && line(ui.faint(`Unknown: ${unknown}`))];
 }
 
 /** Return the column that says why instances are down, or none if all pass. `filter` has the options of `/causes`. */
 export function causeColumns(agent, instances, filter = {}) {
   if (instances.every(({ state }) => state === "passing")) return [];
-  const poll = instances.some(hasCause) && agent.poll(`causes?${new URLSearchParams(filter)}`, 3000);
-  const unknown = (reason) => html("div", { class: "faint" }, `Unknown: ${reason}`);
-  const result = ({ check, text, output }) =>
-    html("div", {}, ui.code(check), " ", text, output.trim() && html("pre", {}, output.trimEnd()));
+  const { data, error } = agent.poll(`causes?${new URLSearchParams(filter)}`, 3000);
+  const causes = new Map(error ? [] : data?.instances.map((one) => [keyOf(one), one]));
+  const problem = error || data?.error;
   const cell = (instance) => {
-    if (instance.state === "unreachable") return unknown("its node has failed");
-    const recorded = recordedCauses(instance);
-    if (!hasCause(instance)) return recorded;
-    const causes = !poll.error && poll.data?.nodes.find(({ node }) => node === instance.node);
-    const problem = poll.error || poll.data?.error;
-    if (!causes) return [recorded, problem ? unknown(problem) : ui.faint("Asking its node…")];
-    const checks = causes.checks.filter((check) => idOf(check) === idOf(instance));
-    if (!causes.drain && !causes.error && !checks.length && !recorded.length)
-      return unknown("its node reports no failing check or drain");
-    // The results from its node say more than the states in its record.
-    const lines = checks.length ? checks.map(result) : recorded;
-    return [causes.drain && html("div", {}, causes.drain), lines, causes.error && unknown(causes.error)];
+    if (instance.state === "passing") return null;
+    const found = causes.get(keyOf(instance));
+    return found ? explanation(found) : ui.faint(problem ? `Unknown: ${problem}` : "Asking its node…");
   };
   return [{ title: "Cause", class: "wide", cell }];
+}
+
+/** Return the columns for instances of several services and nodes. */
+export function instanceColumns(agent, instances) {
+  const { service, ...others } = INSTANCE;
+  return [service, ...idColumns(instances), ...Object.values(others), ...causeColumns(agent, instances)];
 }
 
 /** Return a card about the services whose members have all left, if there are any. */
 export function departedCard(outages) {
   const rows = outages.filter(({ left }) => left.length);
   const some = ({ left }) => ui.chips([...left.slice(0, 5).map(ui.memberLink), ...(left.length > 5 ? ["…"] : [])]);
-  const columns = [INSTANCE.service, { title: "Members that have left", class: "wide", cell: some }];
-  const advice = ["If a service is retired, run ", ui.code("serfmp force-leave -prune NODE"), " for each member."];
+  const columns = [
+    INSTANCE.service,
+    { title: "Members that have left", cell: some },
+    { title: "What to do", class: "wide", cell: (row) => ui.advice(row.advice) },
+  ];
   const listed = table(columns, rows, (row) => row.service);
-  return rows.length > 0 && ui.card("Services whose members have all left", null, listed, ui.body(ui.faint(advice)));
-}
-
-function countStates(instances) {
-  return [...groupBy(instances, (instance) => instance.state)].map(([state, those]) => [state, those.length]);
+  return rows.length > 0 && ui.card("Services whose members have all left", null, listed);
 }
 
 /** Return a card with the last results of this agent's checks, of all services or of one. */
 export function localChecks(cluster, agent, service) {
-  const result = (check) => [
-    check.at ? ui.state(check.is_passing ? "passing" : "failing") : ui.state("waiting"),
-    check.held_for > 0 && ui.faint(` held down for ${Math.ceil(check.held_for)} s`),
-  ];
-  const output = ({ error, output: text }) => html("pre", {}, [error, text.trimEnd()].filter(Boolean).join("\n"));
+  const poll = agent.poll("checks");
+  const lastResult = ({ at, seconds }) => {
+    if (!at) return ui.faint("none yet");
+    const age = html(
+      "span",
+      { class: "faint whole" },
+      `${ui.number(Math.max(0, Math.round(poll.data.at - at)))} s ago`,
+    );
+    return [ui.time(at), " ", age, seconds > 0 && [" ", took(seconds)]];
+  };
+  const output = (check) => [check.text, check.output.trim() && html("pre", {}, check.output.trimEnd())];
   const columns = [
-    { title: "Result", cell: result },
+    { title: "State", cell: (check) => ui.state(check.state) },
     { title: "Check", cell: (check) => ui.code(check.check) },
-    { title: "Last run", class: "narrow", cell: ({ at, seconds }) => at > 0 && [ui.time(at), " ", took(seconds)] },
-    {
-      title: "Output",
-      class: "wide",
-      cell: (check) => (check.error || check.output ? output(check) : ui.faint("none")),
-    },
+    { title: "Last result", class: "narrow labeled", cell: lastResult },
+    { title: "Output", class: "wide", cell: output },
   ];
   const show = ({ error, checks }) => {
     const rows = checks.filter((check) => check.check && (!service || check.service === service));
@@ -104,15 +100,15 @@ export function localChecks(cluster, agent, service) {
     if (rows.length) return table(all, rows, (check) => `${idOf(check)} ${check.check}`);
     return ui.empty("No local health checks", "Give a service a ", ui.code("check"), " in the configuration.");
   };
-  return ui.card(`Checks on ${cluster.node}`, null, ui.answer(agent.poll("checks"), show));
+  return ui.card(`Checks on ${cluster.node}`, null, ui.answer(poll, show));
 }
 
 function took(seconds) {
-  return html("span", { class: "faint whole" }, `in ${ui.duration(seconds)}`);
+  return html("span", { class: "faint whole" }, `took ${ui.duration(seconds)}`);
 }
 
 export function servicesView({ cluster, agent, route }) {
-  const services = [...groupBy(cluster.instances(), (instance) => instance.service)];
+  const services = [...cluster.tallies];
   const title = html("h1", {}, "Services ", ui.faint(ui.number(services.length)));
   if (!services.length) {
     const advice = [
@@ -128,7 +124,7 @@ export function servicesView({ cluster, agent, route }) {
     );
     return [title, departedCard(cluster.outages) || none];
   }
-  const all = services.map(([name, instances]) => ({ name, states: countStates(instances) }));
+  const all = services.map(([name, states]) => ({ name, states }));
   const worst = ({ states }) => Math.min(...states.map(([state]) => ui.rankOf(state)));
   const columns = [
     { title: "Service", sort: "name", key: (row) => natural(row.name), cell: (row) => ui.serviceLink(row.name) },
@@ -149,6 +145,22 @@ export function servicesView({ cluster, agent, route }) {
   ];
 }
 
+const searchText = (one) => [one.service, one.node, one.id, one.state, hostAndPort(one), ...labelsOf(one)].join(" ");
+
+export function instancesView({ cluster, agent, route }) {
+  const state = route.get("state");
+  const chosen = cluster.instances().filter((one) => !state || state.split(",").includes(one.state));
+  const rows = route.filter(chosen, searchText);
+  return [
+    html("h1", {}, "Instances ", ui.faint(ui.number(rows.length))),
+    ui.controls(
+      ui.search(route, "service, node, ID, address or tag"),
+      ui.choice("State", "state", ["", "passing", "warning", "failing", "draining", "unreachable"], state),
+    ),
+    ui.card(null, null, pagedTable(route, instanceColumns(agent, rows), rows, keyOf, "state")),
+  ];
+}
+
 export function serviceView({ cluster, agent, route }) {
   const name = route.get("name").toLowerCase();
   const instances = cluster.instances().filter((instance) => instance.service === name);
@@ -159,7 +171,6 @@ export function serviceView({ cluster, agent, route }) {
     return [title, departedCard(cluster.outages.filter(({ service }) => service === name)) || none];
   }
   const node = { ...INSTANCE.node, sort: "node", key: (instance) => cluster.members.get(instance.node).order };
-  const text = (one) => [one.node, one.id, one.state, hostAndPort(one), ...labelsOf(one)].join(" ");
   const columns = [
     node,
     ...idColumns(instances),
@@ -168,11 +179,11 @@ export function serviceView({ cluster, agent, route }) {
     ...labelColumns(instances),
     ...causeColumns(agent, instances, { service: name }),
   ];
-  const listed = pagedTable(route, columns, route.filter(instances, text), keyOf, "state");
+  const listed = pagedTable(route, columns, route.filter(instances, searchText), keyOf, "state");
   return [
     title,
     ui.controls(ui.search(route, "node, ID, state, address or tag")),
-    ui.card("Instances", ui.tally(countStates(instances)), listed),
+    ui.card("Instances", ui.tally(cluster.tallies.get(name) ?? []), listed),
     instances.some((instance) => instance.node === cluster.node) && localChecks(cluster, agent, name),
   ];
 }

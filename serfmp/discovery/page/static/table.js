@@ -25,10 +25,19 @@ function headCell(column, content, direction) {
   return html("th", { scope: "col", class: column.class?.replace("mono", ""), "aria-sort": direction }, content);
 }
 
+/** Return the rows whose cells, or whose `hidden(row)`, have the words of the filter. It builds every cell. */
+export function filterShown(route, columns, rows, hidden = () => "") {
+  const shown = (row) => columns.map((column) => html("td", {}, column.cell(row)).textContent);
+  return route.filter(rows, (row) => [...shown(row), hidden(row)].join(" "));
+}
+
+export function nothingMatches(route) {
+  return empty("Nothing matches", link(route.with({ q: "", state: "", kind: "" }), "Clear the filter"));
+}
+
 /** Return the page of a table that the options `sort` and `page` choose. */
 export function pagedTable(route, columns, rows, idOf, defaultSort = "") {
-  if (!rows.length)
-    return empty("Nothing matches", link(route.with({ q: "", state: "", kind: "" }), "Clear the filter"));
+  if (!rows.length) return nothingMatches(route);
   const sort = route.get("sort") || defaultSort;
   const isDescending = sort.startsWith("-");
   const sorting = columns.find((column) => column.sort === sort.replace(/^-/, ""));

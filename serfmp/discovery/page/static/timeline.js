@@ -1,8 +1,7 @@
 // What has happened recently, newest first.
 
-import { TIMELINE_LIMIT } from "./cluster.js";
 import { html } from "./dom.js";
-import { pagedTable, table } from "./table.js";
+import { filterShown, pagedTable, table } from "./table.js";
 import * as ui from "./widgets.js";
 
 const RECENT_ROWS = 6;
@@ -10,14 +9,16 @@ const RECENT_ROWS = 6;
 const WORDS = new Map([
   ["join", "joined"],
   ["leave", "left"],
+  ["tags", "tags changed"],
 ]);
 const word = ({ kind, state }) => state || (WORDS.get(kind) ?? kind);
 
-function subject({ kind, node, name, id }) {
-  if (kind === "event") return ["User event ", ui.code(name)];
+function subject({ kind, node, name, id, detail }) {
+  const text = detail && [" ", html("span", { class: "mono" }, detail)];
+  if (kind === "event") return ["User event ", ui.code(name), text];
   const instance = id && id !== name && [" ", ui.code(id)];
   if (kind === "service") return ["Service ", ui.serviceLink(name), instance, " on ", ui.memberLink(node)];
-  return ["Member ", ui.memberLink(node)];
+  return ["Member ", ui.memberLink(node), text];
 }
 
 const COLUMNS = [
@@ -33,27 +34,26 @@ export function recentTable(entries) {
 
 export function timelineView({ cluster, route }) {
   const title = html("h1", {}, "Timeline");
-  if (!cluster.timeline.length) {
-    const advice = [
-      "Joins, failures, service changes and user events appear here. Try ",
-      ui.code("serfmp event hello"),
-    ];
-    return [title, ui.card(null, null, ui.empty("Nothing has happened yet", advice, "."))];
-  }
+  const scope = [
+    `Recent changes as seen by ${cluster.node} since `,
+    ui.time(cluster.timelineBegan),
+    ". Earlier ones are unknown: the timeline starts again with the agent or its discovery process.",
+  ];
+  if (!cluster.timeline.length) return [title, ui.card(null, null, ui.empty("No recorded changes", scope))];
   const kind = route.get("kind");
   const entries = cluster.timeline.filter((entry) => !kind || entry.kind === kind).reverse();
-  const rows = route.filter(entries, (entry) => `${entry.node} ${entry.name} ${entry.id} ${word(entry)}`);
+  const rows = filterShown(route, COLUMNS, entries);
   return [
     title,
     ui.controls(
-      ui.search(route, "node, service or event"),
-      ui.choice("Kind", "kind", ["", "join", "leave", "failed", "service", "event"], kind),
+      ui.search(route, "node, service, event, tag or payload"),
+      ui.choice("Kind", "kind", ["", "join", "leave", "failed", "tags", "service", "event"], kind),
     ),
     ui.card(
       null,
       null,
       pagedTable(route, COLUMNS, rows, (entry) => entry.number),
     ),
-    ui.paragraph(ui.faint(`Up to ${TIMELINE_LIMIT} recent changes, as seen by ${cluster.node} since it started.`)),
+    ui.paragraph(ui.faint(scope)),
   ];
 }

@@ -1,4 +1,4 @@
-// The retained values. The agent sends the content only of short texts.
+// The retained values. The agent sends only the beginning of a long text.
 
 import { natural } from "./cluster.js";
 import { html } from "./dom.js";
@@ -26,9 +26,19 @@ const COLUMNS = [
   { title: "Size", class: "number", sort: "size", key: (one) => one.size, cell: (one) => ui.count(one.size, "byte") },
 ];
 
-function content({ value }) {
-  if (value === null) return ui.faint("long or binary");
-  return value === "" ? ui.faint("empty") : html("div", { class: "content" }, ui.code(value));
+function content({ preview }) {
+  if (preview === null) return ui.faint("binary");
+  return preview === "" ? ui.faint("empty") : html("div", { class: "content" }, ui.code(preview));
+}
+
+/** Return the values that match the filter. Only the agent can search beyond a preview. */
+function matching(agent, route, values) {
+  const q = route.get("q").trim();
+  const isCut = q && values.some(({ preview }) => preview?.endsWith("…"));
+  const found = (isCut && agent.poll(`values?${new URLSearchParams({ q })}`).data?.values) || [];
+  const shown = route.filter(values, (value) => `${value.key} ${value.preview ?? ""} ${value.writer} ${value.by}`);
+  const keys = new Set([...found, ...shown].map(({ key }) => key));
+  return values.filter(({ key }) => keys.has(key));
 }
 
 export function valuesView({ cluster, agent, route }) {
@@ -36,7 +46,7 @@ export function valuesView({ cluster, agent, route }) {
   const poll = agent.poll("values");
   const show = ({ values }) => {
     if (!values.length) return ui.empty("No values yet", "Try ", ui.code("serfmp value set app/color blue"), ".");
-    const rows = route.filter(values, (value) => `${value.key} ${value.value ?? ""} ${value.writer} ${value.by}`);
+    const rows = matching(agent, route, values);
     return pagedTable(route, COLUMNS, rows, (value) => value.key, "key");
   };
   return [
