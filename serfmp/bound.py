@@ -1,4 +1,4 @@
-"""Marks a constant as a limit for docs/internals/bounds.md: `NAME: Final[Annotated[int, Bound(...)]] = 64`."""
+"""Marks a constant as a limit for scripts/manual/bounds.py: `NAME: Final[Annotated[int, Bound(...)]] = 64`."""
 
 from __future__ import annotations
 

@@ -40,8 +40,10 @@ def measure(bench: Bench) -> None:
         for number, kind in enumerate(bench.turns(bench.choose(3, short=1), table.columns)):
             home = bench.directory / str(number)
             home.mkdir()
-            with _consul(consul, home, key) if consul and kind == CONSUL else _agent(bench, kind, home, key) as pid:
-                eventually(_is_serving, 60, f"{kind} lists its service", ignoring=(OSError,), interval_s=0.2)
+            with (
+                consul_server(consul, home, key) if consul and kind == CONSUL else _agent(bench, kind, home, key) as pid
+            ):
+                eventually(is_serving, 60, f"{kind} lists its service", ignoring=(OSError,), interval_s=0.2)
                 ask_dns(DNS, "web.service.serf")
                 time.sleep(bench.choose(5, short=0))
                 table.add("a full agent: memory, MiB", kind, pss_mb(pid), at_most=79)
@@ -65,7 +67,8 @@ def _agent(bench: Bench, kind: str, home: Path, key: str) -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def _consul(program: str, home: Path, key: str) -> Iterator[int]:
+def consul_server(program: str, home: Path, key: str) -> Iterator[int]:
+    """Run a single Consul server that stores its data in `home`, and yield its process ID."""
     settings = {
         "server": True,
         "bootstrap_expect": 1,
@@ -81,6 +84,7 @@ def _consul(program: str, home: Path, key: str) -> Iterator[int]:
         yield process.pid
 
 
-def _is_serving() -> bool:
+def is_serving() -> bool:
+    """Return whether the agent at `HTTP` lists its service."""
     reply = http_get(HTTP, "/v1/health/service/web?passing")
     return reply.status == 200 and bool(reply.json())

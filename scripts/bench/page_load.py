@@ -24,7 +24,7 @@ from tests.harness.resources import cpu_time, pss_mb, quantile
 from tests.harness.web_farm import answer_pings
 
 PAGES: Final = 10
-POLLED: Final = ("/round-trips", "/coordinates", "/why", "/checks", "/values", "/rollouts")
+POLLED: Final = ("/overview", "/round-trips", "/coordinates", "/why", "/checks", "/values", "/rollouts")
 POLL_PERIOD: Final = 2.0
 MB_IN_MIB: Final = 1.048576
 

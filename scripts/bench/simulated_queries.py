@@ -11,9 +11,9 @@ from scripts.bench.bench import OURS, Bench
 from serfmp.detector.effects import Effect, Publish, QueryProgress
 from serfmp.model.events import QueryReceived
 from serfmp.model.requests import QueryRequest, RespondRequest
-from serfmp.sim.host import SimulatedHost
-from serfmp.sim.large_cluster import LargeCluster
-from serfmp.sim.network import Conditions
+from tests.simulator.host import SimulatedHost
+from tests.simulator.large_cluster import LargeCluster
+from tests.simulator.network import Conditions
 
 ON_REQUEST = True
 

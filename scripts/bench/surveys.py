@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from scripts.bench.bench import OURS, Bench
 from serfmp.model.handler_reports import create_survey, decode_reports
-from serfmp.sim.large_cluster import LONGEST, LargeCluster
-from serfmp.sim.network import Conditions
+from tests.simulator.large_cluster import LONGEST, LargeCluster
+from tests.simulator.network import Conditions
 
 LIMITS = {0.0: 1.0, 0.01: 5.0}
 """Seconds until the answer is complete, by the share of lost packets."""

@@ -21,7 +21,7 @@ from tests.harness import Agent, Sniffer, can_sniff
 from tests.harness.cluster import DEADLINE_S, wait_alive
 
 WRITE_PAUSE_S = 0.11
-"""Seconds between two writes on one agent, which accepts ten a second."""
+"""Seconds between two writes on one agent, which commits ten times a second."""
 
 
 def measure(bench: Bench) -> None:

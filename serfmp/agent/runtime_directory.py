@@ -5,6 +5,7 @@
       network                    symlink whose target identifies its network namespace
       bus/                0700   sockets between its processes
       public/             0750   sockets for monitoring clients; its group is `monitor_group`
+    BASE/monitor[.DIGEST]        symlink to `public`, which keeps the monitors' address when NAME changes
 
 BASE is set by `-runtime-dir`, and defaults to `serfmp.system.files.runtime_base`. Without unix sockets, `bus` and
 `public` stay empty.
@@ -16,6 +17,9 @@ others. In a Kubernetes pod, only owners are checked.
 NAME contains the node name and a digest of node name and bind address, so that several agents can run on a host. The
 node name is omitted if the path would be too long for a unix socket. If an agent in another network namespace already
 has the same name and address, the new agent includes its own namespace in the digest.
+
+The link is named `monitor` where the service manager has given BASE to this agent alone. Elsewhere it has a digest of
+the RPC address, by which programs tell agents apart. An agent never takes the link of one that is running.
 
 Forked children do not inherit the lock, so it is released when the supervisor exits. Each start removes the directories
 in BASE whose agents have exited.
@@ -61,6 +65,7 @@ LOCKED_S: Final = 0.5
 """Seconds to keep retrying the lock, which another agent may hold while it removes the directory."""
 
 _NAME: Final = re.compile(r"([A-Za-z0-9._-]{0,24}-)?[0-9a-f]{12}")
+_LINK: Final = re.compile(r"monitor(\.[0-9a-f]{12})?")
 _LOCK: Final = "agent.pid"
 _NETWORK: Final = "network"
 _LONGEST_SOCKET: Final = len("/bus/consumers.4294967295")
@@ -122,6 +127,9 @@ class RuntimeDirectory:
         self.path = base / name
         self.bus = self.path / "bus"
         self.public = self.path / "public"
+        is_alone = str(base) == os.environ.get("RUNTIME_DIRECTORY", "").partition(os.pathsep)[0]
+        self.link = base / ("monitor" if is_alone else f"monitor.{short_digest(os.fsencode(config.rpc_addr))}")
+        """The path of `public` for monitors. It is `public` itself if the usual link is not available."""
         self._group = config.monitor_group
         if socket_room(self.path) < 0:
             raise UserError(
@@ -133,6 +141,7 @@ class RuntimeDirectory:
             self._empty()
             with suppress(OSError):
                 self._remove_abandoned()
+            self._make_link()
         except OSError as error:
             if error.errno == errno.EMFILE:
                 raise  # not a problem with the directory
@@ -163,6 +172,24 @@ class RuntimeDirectory:
                 if time.monotonic() > limit:
                     raise
             time.sleep(LOCKED_S / 50)
+
+    def _make_link(self) -> None:
+        """Point `link` at `public`, or give the link up if another agent or file has its name."""
+        name, target = self.link.name, f"{self.path.name}/{self.public.name}"
+        if HAS_UNIX_SOCKETS:
+            # By the directory's path, because `containing_directory` would follow an existing link.
+            with suppress(OSError), containing_directory(str(self.path), private=True) as (place, _own_name):
+                with suppress(FileNotFoundError):
+                    if (former := os.readlink(name, dir_fd=place)) == target:
+                        return
+                    owner = former.removesuffix(f"/{self.public.name}")
+                    if _NAME.fullmatch(owner):
+                        with suppress(FileNotFoundError):
+                            _remove_agent(_OpenDirectory(place), owner)  # fails if that agent is running
+                        os.unlink(name, dir_fd=place)
+                os.symlink(target, name, dir_fd=place)
+                return
+        self.link = self.public
 
     @contextmanager
     def _directories(self) -> Iterator[tuple[_OpenDirectory, _OpenDirectory, _OpenDirectory]]:
@@ -202,6 +229,8 @@ class RuntimeDirectory:
         if not (self.is_whole and (self.path / _LOCK).exists()):
             self._lock.close()
             self._make()
+        if not os.path.lexists(self.link):
+            self._make_link()
         missing = [one for one in self._listeners if not os.path.lexists(one.path)]
         for listener in missing:
             listener.restore()
@@ -254,6 +283,9 @@ class RuntimeDirectory:
                         _remove_agent(_OpenDirectory(base, prefix), entry.name)
                 if time.monotonic() > limit:
                     break
+            for name in filter(_LINK.fullmatch, _OpenDirectory(base, prefix).names()):
+                if not _may_exist((self.path.parent / name).exists):
+                    _OpenDirectory(base, prefix).remove(name)
 
 
 class _LockedError(AddressInUseError):

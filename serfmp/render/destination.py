@@ -1,7 +1,7 @@
 """Writes rendered files, with the same safeguards as the agent's own files (`serfmp.system.paths`).
 
 `.NAME.lock` beside the file belongs to one renderer at a time, and contains the saved `RenderState` as JSON.
-Older versions left it empty, or wrote `reload` while a reload was pending. `.NAME.new` holds new content while the
+Format 1 is empty, or has `reload` while a reload is pending. `.NAME.new` holds new content while the
 template's check command validates it. If the renderer cannot write to the directory, these two helper files go in a
 private temporary directory.
 """

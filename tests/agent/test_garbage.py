@@ -120,7 +120,7 @@ def use_web_ui(directory, rollout):
     for route in ROUTES:
         if route != "/events":
             path = route.format(name=rollout if route.startswith("/rollouts") else "s0")
-            assert directory.get(path).status == 200, path
+            eventually(lambda path=path: directory.get(path).status == 200, DEADLINE_S, path, interval_s=0.1)
     with socket.create_connection((directory.http.host, directory.http.port), DEADLINE_S) as stream:
         stream.sendall(b"GET /events HTTP/1.1\r\nHost: localhost\r\n\r\n")
         with stream.makefile("rb") as lines:

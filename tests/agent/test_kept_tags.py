@@ -17,7 +17,7 @@ from tests.harness import eventually
 from tests.harness.commands import run_command
 from tests.harness.disks import small_disk
 
-RECORDED = Path(__file__).parent.parent / "data/kept-tags-1/tags"
+RECORDED = Path(__file__).parent.parent / "data/kept-tags-1/kept-tags"
 
 
 def restore(directory, tags, **settings):
@@ -42,9 +42,9 @@ def restore(directory, tags, **settings):
 def test_changes_stay_unless_the_configuration_changed_that_tag_or_has_no_room(
     tmp_path, configured, last, today, expected
 ):
-    write_state(f"{tmp_path}/tags", FORMAT, pack(["n", boot_id(), configured, last]))
+    write_state(f"{tmp_path}/kept-tags", FORMAT, pack(["n", boot_id(), configured, last]))
     assert restore(tmp_path, today)[0] == expected
-    assert (tmp_path / "tags").exists() == (expected != today)
+    assert (tmp_path / "kept-tags").exists() == (expected != today)
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_changes_stay_unless_the_configuration_changed_that_tag_or_has_no_room(
 )
 def test_a_clone_keeps_no_tag_and_a_service_tag_needs_its_boot(tmp_path, node, boot, settings, expected):
     content = pack([node, boot, {"svc.old": "1"}, {"role": "primary", "svc.web": "80"}])
-    write_state(f"{tmp_path}/tags", FORMAT, content)
+    write_state(f"{tmp_path}/kept-tags", FORMAT, content)
     assert restore(tmp_path, {"svc.old": "1"}, **settings)[0] == expected
 
 
@@ -92,7 +92,7 @@ def test_tags_follow_clients_reloads_and_edits_through_restarts(launch, tmp_path
         return seen
 
     configure(role="replica", rack="1")
-    assert (run_agent(), (tmp_path / "state/tags").exists()) == ("replica,1", False)
+    assert (run_agent(), (tmp_path / "state/kept-tags").exists()) == ("replica,1", False)
     run_agent("tags -set role=primary")
     assert run_agent("reload", role="replica", rack="2") == "primary,1"
     configure(role="replica", rack="1")
@@ -104,15 +104,23 @@ def test_tags_follow_clients_reloads_and_edits_through_restarts(launch, tmp_path
 
 
 def test_a_tags_file_discards_the_changes(tmp_path):
-    write_state(f"{tmp_path}/tags", FORMAT, pack(["n", boot_id(), {}, {"role": "primary"}]))
-    assert (restore(tmp_path, {}, tags_file="other")[0], (tmp_path / "tags").exists()) == ({}, False)
+    write_state(f"{tmp_path}/kept-tags", FORMAT, pack(["n", boot_id(), {}, {"role": "primary"}]))
+    assert (restore(tmp_path, {}, tags_file="other")[0], (tmp_path / "kept-tags").exists()) == ({}, False)
+
+
+def test_a_tags_file_in_the_state_directory_stays(tmp_path):
+    path = tmp_path / "tags"
+    path.write_text('{"role": "primary"}')
+    _tags, logged = restore(tmp_path, {}, tags_file=str(path))
+    assert logged == []
+    assert path.read_text() == '{"role": "primary"}'
 
 
 @pytest.mark.integration
 @pytest.mark.root
 def test_a_full_disk_blocks_no_change_and_revives_no_older_one(launch):
     with small_disk() as disk:
-        agent, path = launch.serfmp("n", extra=[f"-state-dir={disk.path}/state"]), disk.path / "state/tags"
+        agent, path = launch.serfmp("n", extra=[f"-state-dir={disk.path}/state"]), disk.path / "state/kept-tags"
         assert run_command(agent, "tags", "-set", "role=primary").returncode == 0
         eventually(path.exists, 60, "the change is kept")
         disk.fill()

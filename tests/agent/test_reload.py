@@ -251,3 +251,22 @@ def test_reloads_and_kills_under_load_handle_each_event_exactly_once(launch: Lau
     )
     for handled in map(lines, seen):  # read once, because the last runs may still append
         assert len(handled) == len(set(handled)), "none twice"
+
+
+def test_a_reload_adds_and_removes_services_while_the_tags_are_full(launch: Launcher, tmp_path: Path) -> None:
+    def configure(*names: str) -> None:
+        write(tmp_path / "agent.json", services=[{"name": name, "port": 80} for name in names])
+
+    def tagged() -> set[str]:
+        return {key.removeprefix("svc.") for key in client.members()[0].tags if key.startswith("svc.")}
+
+    names = [f"application-{number}" for number in range(30)]
+    configure(*names)
+    agent = launch.serfmp("one", extra=[f"-config-file={tmp_path}/agent.json"])
+    with Client(str(agent.options.rpc)) as client:
+        for wanted in ["added", *names], ["added", *names[1:]]:
+            kept = tagged() & set(wanted)
+            configure(*wanted)
+            assert client.reload().ok
+            eventually(lambda: {one.service for one in client.services()} == set(wanted), 60, "all are listed")  # noqa: B023
+            assert kept <= tagged() < set(wanted)

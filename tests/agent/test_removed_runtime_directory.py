@@ -23,7 +23,7 @@ NOTICE = "its sockets were removed from the runtime directory"
 def runtime(agent: Agent) -> Path:
     """Return the agent's own directory."""
     base = next(word.partition("=")[2] for word in agent.command if word.startswith("-runtime-dir="))
-    (found,) = Path(base).iterdir()
+    (found,) = (path for path in Path(base).iterdir() if not path.is_symlink())
     return found
 
 

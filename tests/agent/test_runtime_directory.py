@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
+import signal
 import stat
 import subprocess
 import sys
@@ -15,11 +17,13 @@ from unittest import mock
 import pytest
 
 from serfmp.agent.runtime_directory import RuntimeDirectory, lock_snapshot
+from serfmp.client import BusMonitor
 from serfmp.config.settings import AgentConfig
 from serfmp.errors import UserError
 from serfmp.system.files import runtime_base
 from serfmp.system.paths import SOCKET_PATH_LIMIT
 from serfmp.text.digests import short_digest
+from tests.harness import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -89,14 +93,14 @@ def test_a_second_agent_of_the_same_name_and_address_is_refused_with_the_pid_of_
 def test_a_start_removes_the_directories_of_killed_agents_only(short: Path) -> None:
     unrelated = short / f"data-{short_digest(b'data')}"
     with _hold(short, "killed") as holder, _hold(short, "running"):
-        killed, running = sorted(short.iterdir())
+        killed, running = sorted(path for path in short.iterdir() if not path.is_symlink())
         (killed / "bus/packets.1").touch()
         (killed / "public/events").touch()
         unrelated.mkdir()
         holder.kill()
         holder.wait()
         runtime = RuntimeDirectory(config(short))
-        assert set(short.iterdir()) == {running, unrelated, runtime.path}
+        assert set(short.iterdir()) == {running, unrelated, runtime.path, runtime.link}
         assert (running / "bus").is_dir()
         runtime.release()
 
@@ -164,3 +168,55 @@ def test_an_agent_without_keys_and_token_does_not_load_openssl() -> None:
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout == "[]\n"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_under_the_unit", [False, True])
+def test_the_address_for_monitors_outlives_a_name_and_is_never_taken_from_a_running_agent(
+    launch, short, is_under_the_unit
+):
+    def start(node, **options):
+        variables = {"RUNTIME_DIRECTORY": str(short)} if is_under_the_unit else {}
+        agent = launch.serfmp(node, extra=[f"-runtime-dir={short}"], env=variables, **options)
+        command = [sys.executable, "-m", "serfmp", "bus", f"-rpc-addr={agent.options.rpc}", "-format=json"]
+        return agent, json.loads(subprocess.check_output(command))
+
+    first, addresses = start("first")
+    assert (addresses["events"] == f"ipc://{short}/monitor/events") == is_under_the_unit
+    other, other_addresses = start("other")
+    assert other_addresses["events"] != addresses["events"]
+    with BusMonitor(*addresses.values(), topics=["user."]) as monitor:
+        assert list(monitor.members) == ["first"]
+        first.signal(signal.SIGKILL)
+        first.wait_exit(60)
+        second, same = start("second", rpc=first.options.rpc)
+        assert (same, second.bind != first.bind) == (addresses, True)
+
+        def hears():
+            other.event("elsewhere")
+            second.event("here")
+            return getattr(monitor.next(1), "topic", "")
+
+        assert eventually(hears, 60, "the monitor hears the new agent") == "user.here"
+
+
+def test_the_links_of_removed_agents_are_removed_but_no_other_file(short: Path) -> None:
+    gone = RuntimeDirectory(AgentConfig(node="gone", rpc_addr="127.0.0.1:1", runtime_dir=str(short)))
+    gone.release()
+    runtime = RuntimeDirectory(config(short))
+    assert sorted(short.iterdir()) == sorted([runtime.path, runtime.link])
+    runtime.release()
+    runtime.link.unlink()
+    runtime.link.write_text("mine")
+    again = RuntimeDirectory(config(short))
+    assert (again.link, runtime.link.read_text()) == (again.public, "mine")
+    again.release()
+
+
+def test_a_restart_with_the_same_name_keeps_the_address_for_monitors(short: Path) -> None:
+    first = RuntimeDirectory(config(short))
+    first.release()
+    again = RuntimeDirectory(config(short))
+    assert again.link == first.link != again.public
+    assert again.link.samefile(again.public)
+    again.release()

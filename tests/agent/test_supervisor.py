@@ -149,6 +149,36 @@ def test_a_worker_that_fails_repeatedly_is_restarted_later(launch: Launcher) -> 
     assert agent.statuses() == {"one": "alive"}
 
 
+@pytest.mark.long
+def test_a_restart_that_becomes_due_during_a_shutdown_does_not_happen(launch: Launcher, tmp_path: Path) -> None:
+    seen, settings = tmp_path / "seen", tmp_path / "grace.toml"
+    settings.write_text('script_grace = "20s"')  # the restart is due after 12.8 s
+    stubborn = f"user:hang=trap '' TERM; touch {seen}; while :; do sleep 1; done"
+    agent = launch.serfmp("one", handlers=[stubborn], extra=[f"-config-file={settings}"])
+    agent.event("hang")
+    eventually(seen.exists, DEADLINE_S, "the script runs")
+    killed = {0}
+
+    def given_up() -> bool:
+        if (found := pid_of(agent, "rpc")) not in killed:
+            killed.add(found)
+            os.kill(found, signal.SIGKILL)
+        return "the agent continues without it" in agent.log()
+
+    eventually(given_up, 2 * DEADLINE_S, "the next restart is far away")
+    agent.signal(signal.SIGINT)
+    supervisor = psutil.Process(agent.pid)
+
+    def has_exited() -> bool:
+        if supervisor.status() == psutil.STATUS_ZOMBIE:
+            return True
+        assert pid_of(agent, "rpc") in killed
+        return False
+
+    eventually(has_exited, DEADLINE_S, "the agent exits")
+    assert agent.wait_exit(DEADLINE_S) == 0
+
+
 @pytest.mark.root
 def test_a_process_detects_that_the_host_has_no_thread_left() -> None:
     pid = os.fork()

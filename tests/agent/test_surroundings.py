@@ -154,7 +154,7 @@ def test_agents_with_the_same_name_and_address_start_only_in_different_namespace
         first = launch.serfmp("a", extra=extra)
         twin = launch.serfmp("a", bind=first.bind, extra=extra, prefix=namespace.prefix, wait=False)
         twin.wait_log("Serf agent running!", 60)
-        assert len(list(Path(base).iterdir())) == 2
+        assert len(list(Path(base).glob("*/agent.pid"))) == 2
         duplicate = launch.serfmp("a", bind=first.bind, extra=extra, wait=False)
         assert duplicate.wait_exit(60) == 1
         assert f"is already running (pid {first.pid}" in duplicate.log() + duplicate.errors()

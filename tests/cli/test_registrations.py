@@ -39,7 +39,7 @@ def test_a_script_registers_sends_a_heartbeat_and_deregisters(agent):
         "web-1 is in maintenance; use -end to return it to service\n",
     )
     assert "maintenance  index; ttl service:web-1: warning (slow)\n" in services(agent, "-registered")[1]
-    assert services(agent, "-end maintenance web-1") == (0, "web-1 is not in maintenance\n")
+    assert services(agent, "-end maintenance web-1") == (0, "web-1 is out of maintenance\n")
     (row,) = json.loads(services(agent, "-registered -format=json")[1])["registrations"]
     expected = {"port": 80, "address": "127.0.0.2", "tags": ["a", "b"], "meta": {"url": "/?a=b"}, "state": "warning"}
     assert {key: row[key] for key in expected} == expected

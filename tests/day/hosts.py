@@ -179,6 +179,7 @@ class Host:
         unit, notify = read_unit(self.checkout), self.directory / "notify"
         environment = {"PYTHONPATH": str(self.checkout), "NOTIFY_SOCKET": str(notify)}
         environment.update(pair.split("=", 1) for pair in shlex.split(unit["Environment"]))
+        environment.pop("FDSTORE", None)  # these hosts have no systemd to hold the sockets
         for kind in ("Configuration", "Runtime", "State", "Cache", "Logs"):
             if f"{kind}Directory" in unit:
                 (self.directory / kind).mkdir(int(unit.get(f"{kind}DirectoryMode", "0755"), 8), exist_ok=True)

@@ -1,9 +1,11 @@
 """Under the systemd unit, `doctor` warns about exactly those files of handlers that the agent then cannot use."""
 
 import json
+import os
 
 import pytest
 
+from serfmp.doctor.handler_files import advise_on_closed
 from tests.harness.debian import install
 from tests.harness.hosts import hosts
 
@@ -114,3 +116,13 @@ def test_a_closed_interpreter_stops_the_next_start(host):
     configure(host, {}, handlers=[{"module": "/opt/open.py", "interpreter": "/opt/shut/python"}])
     assert host.attempt("systemctl reload serfmp").returncode == 1
     assert examine(host)[1] == {("configuration", "warning"): "serfmp cannot read /opt/shut, /opt/shut/python"}
+
+
+@pytest.mark.parametrize(
+    ("gid", "mode", "group"), [(0, 0o750, ""), (1, 0o700, ""), (1, 0o750, "daemon"), (4321, 0o750, "4321")]
+)
+def test_no_advice_takes_a_path_away_from_the_group_that_uses_it(tmp_path, gid, mode, group):
+    os.chown(tmp_path, 0, gid)
+    tmp_path.chmod(mode)
+    advice = advise_on_closed("serfmp", ["/etc/hostname", str(tmp_path)])
+    assert ("chgrp" in advice, f"add serfmp to {group} " in advice) == (not group, bool(group))

@@ -119,6 +119,11 @@ class Agent(AgentProcess):
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def share_runtime_directory(self) -> None:
+        """Let other users pass through the temporary directory that holds the agent's sockets."""
+        assert self._runtime is not None
+        Path(self._runtime.name).chmod(0o711)
+
     def __repr__(self) -> str:
         return f"<{self.kind} {self.options.node} {self.options.bind} pid {self.pid} exit {self._process.returncode}>"
 

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from serfmp.detector.effects import Answer, Effect, Endpoint, QueryProgress, SendPacket
 from serfmp.model.events import Event, UserEventReceived
-from serfmp.sim.cluster import Cluster
-from serfmp.sim.host import SimulatedHost
 from serfmp.wire.messages import MessageType
+from tests.simulator.cluster import Cluster
+from tests.simulator.host import SimulatedHost
 
 ROUND_TRIP_S: Final = 0.0004
 """Seconds from an answer to the client's next request, so that a client sends at most 2,500 events a second."""

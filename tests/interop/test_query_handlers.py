@@ -1,6 +1,6 @@
 """Queries of the real serf, answered by handlers of serfmp: as recorded of serf's own handlers.
 
-What differs, on purpose (docs/reference/deviations.md): of two handlers of one query the first that ends answers, not
+What differs, on purpose (docs/internals/differences.md): of two handlers of one query the first that ends answers, not
 the first in the list. The recorded `late` script sleeps 1 s for a query of 600 ms; here both are longer, so that a busy
 machine does not decide.
 """

@@ -20,7 +20,7 @@ import pytest
 from tests.examples.test_readmes import PROGRAMS
 from tests.harness import Agent, Launcher
 from tests.harness.commands import SERFMP
-from tests.manual.pages import CHECKOUT_GUIDES, CI, HOST_GUIDES, PAGES, ROOT, TUTORIAL, WALKS, WIREGUARD
+from tests.manual.pages import CERTIFICATES, CHECKOUT_GUIDES, CI, HOST_GUIDES, PAGES, ROOT, TUTORIAL, WALKS, WIREGUARD
 
 SHELL = re.compile(
     r"^(?:\$ |\(umask|[A-Z]+=\$\(|(?:\./|scripts/|\.venv/|\S*/bin/)\S|"
@@ -80,7 +80,14 @@ def list_blocks(page: Path) -> list[str]:
     Those of the examples run in `tests/examples/test_readmes.py`, those of walks in `tests/manual/test_readme.py`, and
     those of guides for a host with the package in `tests/manual/test_guides.py`.
     """
-    if page.parent.name in PROGRAMS or str(page.relative_to(ROOT)) in (*WALKS, TUTORIAL, WIREGUARD, CI, "README.md"):
+    if page.parent.name in PROGRAMS or str(page.relative_to(ROOT)) in (
+        *WALKS,
+        TUTORIAL,
+        WIREGUARD,
+        CI,
+        CERTIFICATES,
+        "README.md",
+    ):
         return []
     if page.parent.name == "guides" and page.stem in {*HOST_GUIDES, *CHECKOUT_GUIDES}:
         return []

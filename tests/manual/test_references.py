@@ -74,7 +74,7 @@ def test_test_vectors_named_in_the_protocol_exist() -> None:
 
 def test_recorded_runs_that_differ_are_explained_by_the_list_of_differences() -> None:
     rows = re.findall(
-        r"^\| (.+?) \|", (ROOT / "docs/reference/deviations.md").read_text(encoding="utf-8"), re.MULTILINE
+        r"^\| (.+?) \|", (ROOT / "docs/internals/differences.md").read_text(encoding="utf-8"), re.MULTILINE
     )
     reasons = re.findall(r'"deviations: ([^";]+)', (ROOT / "tests/cli/deviations.py").read_text(encoding="utf-8"))
     assert {reason for reason in reasons if not any(row.lower().startswith(reason.lower()) for row in rows)} == set()

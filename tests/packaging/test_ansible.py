@@ -55,6 +55,8 @@ def test_the_play_makes_a_cluster_once_and_a_cleaned_image_inherits_no_drain(tmp
 
         run("(umask")
         assert count("failed", run("ansible-playbook")) == [0, 0]
+        journal = web1.run("journalctl --all")
+        assert ("serfmp init" in journal, (tmp_path / "gossip.key").read_text().strip() in journal) == (True, False)
         eventually(lambda: web1.run("serfmp members").count("svc.web=") == 2, 60, "both have the service")
         assert web1.attempt("serfmp doctor").returncode == 1  # the application is down
         output = run("ansible-playbook")

@@ -43,9 +43,9 @@ def test_the_package_has_exactly_the_locked_libraries_and_names_each_in_its_copy
     assert named == locked
 
 
-def test_the_pages_that_earlier_units_refer_to_are_links_to_their_successors(files: Path) -> None:
+def test_the_manual_is_installed_without_broken_links(files: Path) -> None:
     manual = files / "usr/share/doc/serfmp/docs"
-    assert (manual / "service.md").samefile(manual / "guides/systemd.md")
+    assert (manual / "guides/systemd.md").is_file()
     assert [path for path in manual.rglob("*") if not path.exists()] == []
 
 

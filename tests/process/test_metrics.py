@@ -9,6 +9,7 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
+from serfmp.io.monitor.meanings import TOPICS, find_meaning
 from serfmp.io.monitor.metrics_store import STORE_LIMIT, MetricsStore
 from serfmp.process.frames import Report
 from serfmp.process.metrics import BOUNDS, NAME_LIMIT, OVERFLOW, PENDING_VALUES, SAMPLE_VALUES, Metrics, Sample
@@ -101,19 +102,15 @@ def test_names_that_users_choose_do_not_displace_our_own() -> None:
     assert len(store.counters) < STORE_LIMIT + 10
 
 
-def test_the_documentation_names_every_counter() -> None:
-    reported = set(re.findall(r"`(\.?[a-z_]+[\w.-]*)`", (ROOT / "docs/reference/metrics.md").read_text()))
-    known = {name for name in reported if "." in name}
-    ends = {name for name in reported if name.startswith(".")}
+def test_every_metric_has_a_meaning() -> None:
     found = set()
     for path in (ROOT / "serfmp").rglob("*.py"):
         found |= set(re.findall(r'(?:count|counters|sample|gauge)[(\[]f?"([\w.-]+)"', path.read_text()))
-    missing = {
-        name
-        for name in found
-        if name.startswith(("serfmp.", "serf.", "memberlist.", "agent."))
-        and not name.startswith(("serfmp.loop.late_ms.", "serfmp.queue.", "serfmp.queue_limit."))
-        and name not in known
-        and f".{name.rpartition('.')[2]}" not in ends
-    }
-    assert not missing
+    ours = {name for name in found if name.startswith(("serfmp.", "serf.", "memberlist.", "agent."))}
+    assert len(ours) > 100
+    assert {name for name in ours if not find_meaning(name)} == set()
+
+
+def test_the_page_lists_exactly_the_metrics_that_have_a_meaning() -> None:
+    rows = [f"| {', '.join(f'`{name}`' for name in names)} | {topic} |" for topic, names in TOPICS.items()]
+    assert "\n".join(["|---|---|", *rows, "\n"]) in (ROOT / "docs/reference/metrics.md").read_text(), "\n".join(rows)

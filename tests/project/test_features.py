@@ -25,7 +25,7 @@ HIDING = f"import sys; sys.modules.update(dict.fromkeys({sorted(FEATURES)}))\n"
 
 HISTORY = """
 from serfmp import features
-from serfmp.sim.histories import History
+from tests.simulator.histories import History
 features.FEATURES = ()
 print(History(1, nodes=5).run())
 """

@@ -47,7 +47,7 @@ UNUSED = {"asyncio", "encodings.idna", "hashlib", "http", "logging", "ssl", "sub
 """Parts of the standard library that take milliseconds, and that such an agent does not need."""
 
 FEATURES = (
-    *("client", "doctor", "handlers", "render", "rollout", "sim", "system.windows"),
+    *("client", "doctor", "handlers", "render", "rollout", "system.windows"),
     *("discovery", "values", "services.worker", "io.mdns", "io.monitor.prometheus"),
 )
 """The same for our own modules."""
@@ -139,7 +139,7 @@ def test_the_processes_of_an_agent_with_features_share_all_their_modules(launch,
 
 
 @pytest.mark.linux
-def test_an_agent_without_handlers_imports_nothing_for_the_handover(launch, tmp_path):
+def test_an_agent_without_handlers_imports_nothing_to_run_them_or_hand_them_over(launch, tmp_path):
     noted = tmp_path / "modules"
     noted.mkdir()
     agent = launch.serfmp(
@@ -147,4 +147,5 @@ def test_an_agent_without_handlers_imports_nothing_for_the_handover(launch, tmp_
     )
     assert run_command(agent, "reload").returncode == 0
     for role, modules in leave_and_read_modules(agent, noted).items():
-        assert not [name for name in modules if re.search("handover|stragglers|succession|backlog", name)], role
+        unused = r"handover|stragglers|succession|backlog|^serfmp\.(events|system\.scripts)"
+        assert not [name for name in modules if re.search(unused, name)], role

@@ -104,3 +104,12 @@ def test_the_log_names_the_members_that_changed_since_the_last_rendering():
     )
     assert describe_changes(before, after) == " (failed: b; removed: c; joined: d, e)"
     assert describe_changes(None, after) == describe_changes(after, after) == ""
+
+
+def test_all_templates_share_one_view_and_one_request_for_round_trips(scripted, render):
+    coordinate = {"Vec": [0.0], "Error": 0.1, "Adjustment": 0.0, "Height": 0.0}
+    scripted.answers["get-coordinate"] = {"Coord": coordinate, "Ok": True, "RoundTrips": {"own": 0.5, "web": 0.1}}
+    text = NAMES.replace("members", "members | by_rtt")
+    code, changes, _ = render(text, "-template=source:second", "-dry-run")
+    assert (code, [line for line in changes if line[1].isalpha()]) == (2, ["+web", "+own"] * 2)
+    assert len(scripted.received("get-coordinate")) == 1

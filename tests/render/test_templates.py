@@ -337,3 +337,9 @@ def test_the_error_for_a_key_that_reads_as_arithmetic_shows_brackets(tmp_path, e
 def test_a_hyphen_in_text_or_a_string_does_not_change_an_error(tmp_path, before):
     with pytest.raises(UserError, match="'membres' is undefined; the variables are"):
         render(tmp_path, before + "{{ membres }}")
+
+
+def test_a_template_that_is_not_utf_8_keeps_its_bytes_and_gets_a_warning(tmp_path: Path) -> None:
+    warnings = list[str]()
+    assert compiled(tmp_path, "a\ncaf\udce9", warnings).render(NODES, "a", 7) == b"a\ncaf\xe9"
+    assert ["not UTF-8" in warning and "(line 2)" in warning for warning in warnings] == [True]

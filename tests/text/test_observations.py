@@ -32,8 +32,10 @@ def test_the_cause_is_that_of_the_last_incident(status, entries, words):
     assert words in cause(History("node", status, 0.0, tuple(entries)))
 
 
-def test_without_observations_no_cause_is_claimed():
-    assert cause(History("node", "failed", 0.0, ())) == ""
+def test_without_observations_no_cause_is_claimed_and_their_loss_is_named():
+    assert cause(History("node", "alive", 0.0, ())) == ""
+    for status in ("failed", "left"):
+        assert "a restart lost its observations" in cause(History("node", status, 0.0, ()))
 
 
 def test_a_sentence_says_when_the_observer_was_unwell():

@@ -10,6 +10,7 @@ from serfmp.cli.flags import UsageError
 from serfmp.cli.names import service_names
 from serfmp.cli.output import complain, tell
 from serfmp.client.advice import suggest
+from serfmp.client.record_calls import local_report
 from serfmp.text.escaping import visible
 
 
@@ -35,7 +36,7 @@ def run(rpc: RpcOptions, reason: str, service: str | None) -> None:
     service = service or ""
     with connected(rpc) as client, explained("Error draining the node"):
         client.drain(reason, service)
-        report = client.service_report(service)
+        report = client.do(local_report(service))
         is_kept = any(setting.key == "state_dir" and setting.value for setting in client.config())
     names = ", ".join(dict.fromkeys(found.service for found in report.instances if found.node == report.node))
     subject = f"{service} on {report.node}" if service else f"{report.node} (services: {names or 'none'})"

@@ -10,6 +10,7 @@ from serfmp.cli.flags import UsageError
 from serfmp.cli.names import service_names
 from serfmp.cli.output import tell
 from serfmp.client.advice import suggest
+from serfmp.client.record_calls import local_report
 from serfmp.errors import UserError
 from serfmp.model.services.texts import describe_maintenance, name_instance
 from serfmp.text.escaping import visible
@@ -36,9 +37,9 @@ def run(rpc: RpcOptions, service: str | None) -> None:
         raise UsageError("-service needs a name; without the flag, all services are undrained.")
     service = service or ""
     with connected(rpc) as client, explained("Error undraining the node"):
-        before = client.service_report()
+        before = client.do(local_report())
         client.undrain(service)
-        after = client.service_report()
+        after = client.do(local_report())
     states = ", ".join(
         visible(f"{name_instance(found.service, found.id)} is {describe_maintenance(found) or found.state}")
         for found in after.instances

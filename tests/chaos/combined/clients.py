@@ -109,7 +109,8 @@ class Clients:
             if self.must_stop.wait(rng.uniform(1, 5)):
                 return
             host = rng.choice(self._hosts)
-            flags = [f"-parallel={rng.randint(1, 3)}", *rng.choice([[], ["-keep"], ["-keep", "-drain=100ms"]])]
+            choices = [["-keep=false", "-drain=0s"], ["-keep", "-drain=0s"], ["-keep", "-drain=100ms"]]
+            flags = [f"-parallel={rng.randint(1, 3)}", *rng.choice(choices)]
             if self.deploy(host, f"v{number}", "-gate=5s", "-timeout=10s", *flags):
                 abort_rollouts(host)
 

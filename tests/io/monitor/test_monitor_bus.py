@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 DEADLINE_S = 60.0
 MEMBERS = [msgpack.packb({"name": name}) for name in "ab"]
 EMPTY: dict[str, Any] = {
-    "handlers": [],
-    "processes": [],
+    **{table: [] for table in ("handlers", "processes", "checks", "drains", "values", "instances")},
     "metrics": {"counters": {}, "gauges": {}, "samples": {}},
 }
 
@@ -59,9 +58,8 @@ class Stage:
             self._jobs.popleft()()
 
     def do(self, job: Callable[[], None]) -> None:
-        self._jobs.append(job)
         done = threading.Event()
-        self._jobs.append(done.set)
+        self._jobs.extend((job, done.set))  # in one step, because the job may stop the loop
         assert done.wait(DEADLINE_S), "the bus is held up"
 
     def publish(self, *topics: str) -> None:

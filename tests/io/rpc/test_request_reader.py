@@ -204,3 +204,17 @@ def test_deep_nesting_is_refused() -> None:
     reader.feed(b"\x91" * 5000)
     with pytest.raises(WireError):
         reader.take()
+
+
+def test_an_unwanted_request_and_invalid_input_are_left_for_take() -> None:
+    reader = RequestReader()
+    reader.feed(bytes_of({"Command": "stats", "Seq": 1}, {"Command": "members", "Seq": 2}) + b"\xc1")
+
+    def is_stats(request: ClientRequest) -> bool:
+        return request.command == "stats"
+
+    assert [reader.take_if(is_stats) for _ in range(3)] == [ClientRequest(1, "stats"), None, None]
+    assert reader.take() == ClientRequest(2, "members")
+    assert (reader.take_if(is_stats), reader.is_drained) == (None, False)
+    with pytest.raises(WireError):
+        reader.take()

@@ -148,7 +148,7 @@ def _maintenance(rpc: RpcOptions, id: str, reason: str, end: bool) -> None:
         else:
             client.begin_maintenance(id, reason)
         client.await_announcement()
-    tell(visible(f"{id} is not in maintenance" if end else f"{id} is in maintenance; use -end to return it to service"))
+    tell(visible(f"{id} is out of maintenance" if end else f"{id} is in maintenance; use -end to return it to service"))
 
 
 @click.command("registered", cls=Operation, hidden=True)

@@ -17,6 +17,7 @@ from serfmp.model.check_status import CheckStatus
 from serfmp.model.owned_tags import Drain
 from serfmp.model.services.instances import ServiceState, read_instances, states_by_service
 from serfmp.model.services.texts import describe_checks, describe_drains
+from serfmp.services.outages import find_outages, services_before_leave
 from serfmp.wire.address import join_host_port
 
 _Row = TypeVar("_Row", bound=Struct)
@@ -95,10 +96,14 @@ class TopState:
         A row counts the service's instances in each state, and shows the results of this agent's own checks.
         """
         counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        departed = {}
         for row in self.members():
+            departed[row.name] = services_before_leave(row.status, row.tags)
             tagged = states_by_service(read_instances(row.name, row.address, row.status, row.tags))
             for service, states in (tagged if row.services is None else row.services).items():
                 counts[service].update(states)
+        for outage in find_outages({name: map(ServiceState, found) for name, found in counts.items()}, departed):
+            counts.setdefault(outage.service, Counter())  # also if all of its members have left
         rows = [_read(CheckStatus, row) for row in self.monitor.checks]
         checks = {row.service: describe_checks([one for one in rows if one.service == row.service]) for row in rows}
         return [

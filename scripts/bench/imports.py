@@ -1,0 +1,64 @@
+"""`serfmp value import` beside `consul kv import`, each on a single agent that stores its data on disk."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import psutil
+
+from scripts.bench.bench import Bench
+from scripts.bench.full_agent import CONSUL, consul_server, is_serving
+from tests.harness import eventually
+from tests.harness.discovery import conda_program, own_network
+from tests.harness.processes import tree
+
+
+def measure(bench: Bench) -> None:
+    """Import the same file into a new store in each round."""
+    bench.require("ip")
+    bench.require_root()
+    consul = None if bench.is_short else conda_program("consul")
+    table = bench.table(*bench.kinds[: 1 if bench.against is None else 2], *([CONSUL] if consul else []))
+    keys, file = bench.choose(1000, short=20), bench.directory / "export.json"
+    file.write_text(json.dumps([{"key": f"app/key-{n}", "flags": 0, "value": _random(300)} for n in range(keys)]))
+    with own_network():
+        for number, kind in enumerate(bench.turns(bench.choose(3, short=1), table.columns)):
+            home = bench.directory / str(number)
+            home.mkdir()
+            if consul and kind == CONSUL:
+                with consul_server(consul, home, _random(32)) as pid:
+                    eventually(is_serving, 60, "Consul has a leader", ignoring=(OSError,), interval_s=0.2)
+                    seconds, written = _run([consul, "kv", "import", f"@{file}"], {}, pid)
+            else:
+                seconds, written = _import(bench, kind, home, file)
+            label = f"import of {keys:,} keys of 300 bytes, s"
+            table.add(label, kind, seconds, at_most=0.5 if consul else None, times=CONSUL if consul else "")
+            table.add("… written to disk, MB", kind, written / 1e6)
+
+
+def _random(size: int) -> str:
+    return base64.b64encode(os.urandom(size)).decode()
+
+
+def _import(bench: Bench, kind: str, home: Path, file: Path) -> tuple[float, int]:
+    with bench.start(kind, "node", extra=["-orchestration", "-standalone", f"-state-dir={home}/state"]) as agent:
+        words = ["value", "import", str(file), f"-rpc-addr={agent.options.rpc}"]
+        return _run([sys.executable, "-P", "-m", "serfmp", *words], bench.environment(kind), agent.pid)
+
+
+def _run(command: Sequence[str], variables: Mapping[str, str], pid: int) -> tuple[float, int]:
+    """Return the seconds that a command takes, and the bytes that the agent `pid` writes to disk meanwhile."""
+
+    def count_written() -> int:
+        return sum(process.io_counters().write_bytes for process in tree(psutil.Process(pid)))
+
+    before, begun = count_written(), time.monotonic()
+    subprocess.run(command, env={**os.environ, **variables}, check=True, stdout=subprocess.DEVNULL, timeout=300)
+    return time.monotonic() - begun, count_written() - before
