@@ -18,6 +18,9 @@ from typing import Final
 
 from serfmp.system.terminal import LONGEST_WAIT_S
 
+_DAY_S: Final = 86400.0
+"""Maximum timeout that is passed to `poll`, whose milliseconds overflow after 24 days."""
+
 _RAISING_MODULES: Final = ("serfmp.", "ssl", "socket", "gevent.", "eventlet.")
 """Prefixes of the modules that raise real socket errors, as opposed to errors from a signal handler."""
 
@@ -82,7 +85,8 @@ class Waker:
 
     def wait(self, descriptors: Sequence[int], limit_s: float | None) -> None:
         """Block until a descriptor is readable, `wake` is called, or `limit_s` seconds pass."""
-        wait_readable([self._reader.fileno(), *descriptors], math.inf if limit_s is None else limit_s)
+        # Only background threads wait here. They handle no signals, so they need not wake after `LONGEST_WAIT_S`.
+        _poll([self._reader.fileno(), *descriptors], _DAY_S if limit_s is None else limit_s)
         with suppress(OSError):
             self._reader.recv(4096)
 
@@ -100,7 +104,11 @@ class Waker:
 
 def wait_readable(descriptors: Sequence[int], limit_s: float) -> bool:
     """Return whether a descriptor is readable within `limit_s` seconds, or within `LONGEST_WAIT_S` if that is less."""
-    limit_s = min(max(limit_s, 0.0), LONGEST_WAIT_S)
+    return _poll(descriptors, min(limit_s, LONGEST_WAIT_S))
+
+
+def _poll(descriptors: Sequence[int], limit_s: float) -> bool:
+    limit_s = min(max(limit_s, 0.0), _DAY_S)
     if not hasattr(select, "poll"):
         return bool(select.select(descriptors, (), (), limit_s)[0])
     # `select` fails for descriptors above 1023, which servers have, and epoll is shared with forked children.

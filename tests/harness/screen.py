@@ -21,15 +21,19 @@ def run_on_terminal(words: Sequence[str], columns: int, env: Mapping[str, str], 
     streams = {"stdin": subprocess.DEVNULL, "stdout": terminal, "stderr": terminal}
     process = subprocess.Popen([*SERFMP, *words], cwd=ROOT, env={**inherited, "TERM": "xterm", **env}, **streams)
     os.close(terminal)
-    shown = b""
+    shown, is_interrupted = b"", False
     try:
         with suppress(OSError):  # Linux reports the end of the output as an error
             while select.select([screen], [], [], LIMIT_S)[0] and (data := os.read(screen, 65536)):
                 shown += data
-                if until and until.encode() in shown:
-                    until = ""
+                if until and not is_interrupted and until.encode() in shown:
+                    is_interrupted = True
                     process.send_signal(signal.SIGINT)
         process.wait(LIMIT_S)
+    except subprocess.TimeoutExpired as error:
+        error.add_note(f"SIGINT was {'sent' if is_interrupted else 'not sent'}. The screen showed:")
+        error.add_note(shown.decode(errors="replace").replace("\r", ""))
+        raise
     finally:
         process.kill()
         process.wait()
