@@ -154,6 +154,11 @@ class History:
             self._hosts[0].drains.clear()
         elif self.setup.complication is Complication.STOPPED:
             self._hosts[-1].retire(drain=self.setup.registers and not self.setup.declares)
+        elif self.setup.complication is Complication.MAINTAINED:
+            self._hosts[-1].set_running(is_running=False)
+            for is_drained in (True, False):
+                self._hosts[-1].set_drained(is_drained=is_drained)
+                self._wait(NOTICE_TIME)
         for host in self._hosts:
             host.may_stay_drained = False
         if self.setup.complication is Complication.PATCH:
@@ -430,6 +435,9 @@ class History:
         elif main and main.is_up and fault is Fault.KILL_AND_RESUME:
             main.crash()
             self._main = self._launch(main.progress.plan, lambda command: procedures.resume(command.progress, command))
+        elif main and main.is_up and fault is Fault.KILL_AND_REPLACE:
+            main.crash()
+            self._main = self._begin(self._typed) or main
 
     def _apply_fault(self, fault: Fault, host: AppHost) -> None:
         if fault is not Fault.CRASH:

@@ -38,6 +38,8 @@ class Complication(StrEnum):
     """An earlier deploy failed on the first host, and the operator put that host back into service."""
     STOPPED = "stopped"
     """The operator has drained the last host, and stopped its application."""
+    MAINTAINED = "maintained"
+    """The application has crashed on the last host, and the operator has drained and undrained that host."""
     FIRST = "first deploy"
     """There was no earlier deploy."""
     AGAIN = "same release"
@@ -96,6 +98,7 @@ class Fault(StrEnum):
     CTRL_C = "Ctrl-C"
     ABORT = "abort"
     KILL_AND_RESUME = "kill and resume"
+    KILL_AND_REPLACE = "kill and replace"
     ROLLBACK = "rollback"
 
 

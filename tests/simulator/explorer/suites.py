@@ -31,7 +31,7 @@ class Suite(NamedTuple):
 _REMOTE_FAULTS: Final = (Fault.POWER_LOSS, Fault.LEAVE, Fault.FIREWALL)
 """Faults that are never injected on the host that runs the command."""
 
-_COMMAND_FAULTS: Final = (Fault.CTRL_C, Fault.ABORT, Fault.KILL_AND_RESUME, Fault.ROLLBACK)
+_COMMAND_FAULTS: Final = (Fault.CTRL_C, Fault.ABORT, Fault.KILL_AND_RESUME, Fault.KILL_AND_REPLACE, Fault.ROLLBACK)
 
 _HOST_FAULTS: Final = (
     Fault.AGENT_RESTART,
@@ -54,6 +54,7 @@ _ENDINGS: Final = (
     (Release.WORKS, Complication.ABORT),
     (Release.CRASHES_ON_A, Complication.PAUSE),
     (Release.WORKS, Complication.STOPPED),
+    (Release.WORKS, Complication.MAINTAINED),
     (Release.DOES_NOT_START, Complication.STOPPED),
 )
 
@@ -159,7 +160,7 @@ SUITES: Final[Mapping[str, Suite]] = {
         ],
         (Fault.FAILING_HANDLER, Fault.HANGING_HANDLER, Fault.FAILING_CHECK, Fault.FIREWALL),
     ),
-    # A fault at each step of a deploy of a release that works.
+    # A fault at each step of a deploy.
     "deploys": Suite(
         [
             *(
@@ -168,6 +169,7 @@ SUITES: Final[Mapping[str, Suite]] = {
             ),
             Setup("abc", flags="-service -drain -parallel"),
             Setup(complication=Complication.UNDRAINED),
+            Setup(flags="-service", release=Release.MISTYPED),
         ],
         (*_REMOTE_FAULTS, *_HOST_FAULTS, *_COMMAND_FAULTS),
     ),
