@@ -35,6 +35,8 @@ def program() -> NoReturn:
         prepare_signals("".join(sys.argv[1:2]))
     if hide_secrets(sys.argv) != sys.argv:
         show_command_line()
+    if sys.argv[1:2] == ["agent"] and "typing_extensions" not in sys.modules:
+        _import_msgspec_alone()
     # Not earlier: during the import of click, signals would end an agent, and process lists would show secrets.
     from serfmp.cli.main import main
 
@@ -43,6 +45,14 @@ def program() -> NoReturn:
         sys.stderr.flush()
     finally:
         os._exit(code)
+
+
+def _import_msgspec_alone() -> None:
+    """Keep msgspec from loading `typing_extensions` if that is installed. `typing` has all that msgspec needs."""
+    sys.modules["typing_extensions"] = None  # type: ignore[assignment]  # None makes the import fail
+    import msgspec  # noqa: F401
+
+    del sys.modules["typing_extensions"]
 
 
 if __name__ == "__main__":

@@ -111,6 +111,7 @@ def test_the_processes_of_an_agent_without_optional_features_import_none_of_them
         assert {name for name in ours if name.startswith(FEATURES)} == set(), role
         assert {name.partition(".")[0] for name in others if name[0] != "_"} - known == set(), role
         assert (others - libraries) & UNUSED == set(), role
+        assert "typing_extensions" not in others, role
 
 
 @pytest.mark.linux
