@@ -516,7 +516,10 @@ class History:
             self._say(f"advice: {remedy.command}")
         report, task = command.progress.report(), command.progress.plan.task
         is_last = not any(other.is_up for other in self._commands if other is not command)
-        has_changed_host = any(host.installed == NEW for host in self._hosts)
+        # Only the hosts have records. A command knows of a change if it has seen it, and needs one host for the past.
+        has_started = any(status.started for status in report.nodes.values())
+        has_witness = any(host.is_up and not host.is_firewalled for host in self._hosts)
+        has_changed_host = has_started and has_witness and any(host.installed == NEW for host in self._hosts)
         kept = self._home.releases.get(NAME)
         is_unfinished = report.outcome is not RolloutOutcome.OK and not (kept and kept.id == task.id)
         is_due = task.payload == NEW and is_last and has_changed_host and is_unfinished and not report.is_ended
