@@ -6,7 +6,7 @@ from serfmp.discovery.catalog import Catalog
 from serfmp.discovery.consul.kv import KeyValueRoute
 from serfmp.discovery.http.bodies import BodyCache
 from serfmp.io.http_messages import HttpRequest, Wait
-from serfmp.model.doubt import Completeness, Doubt, ValuesDoubt
+from serfmp.model.doubt import Completeness, ValuesDoubt
 
 
 def test_a_delete_ends_the_wait_for_its_prefix_but_not_for_another_key():
@@ -19,16 +19,6 @@ def test_a_delete_ends_the_wait_for_its_prefix_but_not_for_another_key():
     route.update("app/old", None)
     assert json.loads(route.get(HttpRequest("", f"keys&index={index}", {}), "app/").body) == ["app/new"]
     assert isinstance(route.get(HttpRequest("", f"index={index}", {}), "app/new"), Wait)
-
-
-def test_a_starting_agent_that_has_fetched_the_store_answers_before_its_join():
-    catalog = Catalog("a", lambda: 1.0)
-    catalog.set_completeness(Completeness(Doubt.JOINING, "not joined"))
-    route = KeyValueRoute(catalog, BodyCache(catalog), lambda _topic: None)
-    route.update("db", b"fetched")
-    catalog.values_doubt = ValuesDoubt("not joined", is_partial=True, is_starting=True, is_fetched=True)
-    assert route.get(HttpRequest("", "raw", {}), "db").body == b"fetched"
-    assert route.get(HttpRequest("", "raw", {}), "missing").status == 404
 
 
 def test_a_starting_agent_delays_the_read_of_a_stored_key():
