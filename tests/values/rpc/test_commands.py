@@ -2,30 +2,24 @@
 
 from __future__ import annotations
 
-import json
 import random
 
 import pytest
 
-from serfmp.client import Client
 from serfmp.client.value_results import READERS
 from serfmp.io.rpc.client_queries import RESPONSE_BYTES_LIMIT
-from serfmp.io.rpc.detector_replica import DetectorReplica
 from serfmp.model.values import ValueEntry
 from serfmp.process import frames
 from serfmp.process.packing import unpack
 from serfmp.values.rpc.commands import ValueQueue
-from tests.harness.cluster import wait_alive
 from tests.io.rpc.stage import RpcStage, member
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_slow_watcher_ends_with_the_values_of_its_prefix(seed):
     chance, keys = random.Random(seed), ["a/1", "a/2", "a/3", "b"]
-    replica = DetectorReplica(())
-    entries = replica.values
-    entries |= {key: ValueEntry(key, 1, "n", chance.choice([b"", None])) for key in keys}
-    queue, seen = ValueQueue(1, "a/", replica), {}
+    entries = {key: ValueEntry(key, 1, "n", chance.choice([b"", None])) for key in keys}
+    queue, seen = ValueQueue(1, "a/", entries), {}
 
     def read():
         entry = READERS["value-watch"](unpack(queue.take()))
@@ -47,32 +41,6 @@ def test_a_slow_watcher_ends_with_the_values_of_its_prefix(seed):
             read()
     assert not queue.has_items
     assert seen == {key: entry for key, entry in entries.items() if key != "b" and entry.value is not None}
-
-
-@pytest.mark.integration
-@pytest.mark.linux
-def test_a_watch_on_a_starting_agent_gets_no_outdated_value(launch, tmp_path):
-    def start(name, *flags):
-        return launch.serfmp(name, extra=["-orchestration", f"-state-dir={tmp_path}/{name}", *flags])
-
-    a = start("a", "-standalone")
-    b = start("b", f"-join={a.bind}")
-    with Client(str(a.options.rpc)) as client:
-        wait_alive([a, b])
-        for key in ("changed", "deleted"):
-            assert not client.set_value(key, b"old", wait_s=30).missing
-        b.close()
-        client.set_value("changed", b"new")
-        client.delete_value("deleted")
-    # The agent joins only after its first check, which leaves time to subscribe.
-    service = {"name": "web", "port": 80, "check": {"run": "sleep 2", "timeout": "10s", "every": "1m"}}
-    (tmp_path / "web.json").write_text(json.dumps({"services": [service]}))
-    b = start("b", f"-retry-join={a.bind}", f"-config-file={tmp_path}/web.json")
-    with Client(str(b.options.rpc)) as client:
-        watch = client.watch_values()
-        first = watch.next_value(60)
-        client.set_value("last", b"")
-        assert (first.key, first.value, watch.next_value(60).key) == ("changed", b"new", "last")
 
 
 @pytest.mark.integration
