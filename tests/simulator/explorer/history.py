@@ -134,8 +134,9 @@ class History:
             self._inject(Fault.CRASH_EVERYWHERE)
         if setup.recoveries:
             self._apply_recoveries()
-        if any(command.is_up for command in self._commands):  # a late fault has started it
-            self._settle()
+        for _ in self.incidents:  # each late fault may start another command
+            if any(command.is_up for command in self._commands):
+                self._settle()
         self._await_catch_ups()
         if any(host.is_healthy and host.drains and not host.may_stay_drained for host in self._find_fleet()):
             self._add_violation("restore: a host stays drained")
