@@ -62,13 +62,14 @@ def advise(report: RolloutReport, *, is_resume: bool = False, skip: Sequence[str
 
 
 def advise_catch_up(kept: KeptReport) -> Steps:
-    """Suggest a command to update hosts that are waiting because the release failed on another host."""
+    """Say what to do about hosts that lack the desired release, such as those that wait for a failed host."""
+    steps = describe(remedies.advise_catching_up(kept))
     states = {node: standing.state for node, standing in kept.hosts.items()}
     waiting = [node for node, state in states.items() if state is HostState.WAITING]
     if not (waiting and HostState.FAILED in states.values()):
-        return []
+        return steps
     purpose = "Update the waiting hosts without repairing the failed ones first, if the release is good"
-    return [Remedy(purpose, kept.release.name, kept.release.payload, {"nodes": waiting}).advice]
+    return [*steps, Remedy(purpose, kept.release.name, kept.release.payload, {"nodes": waiting}).advice]
 
 
 def find_remedies(report: RolloutReport, kept: KeptRelease | None, members: Sequence[KnownMember]) -> Procedure[Advice]:

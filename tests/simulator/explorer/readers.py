@@ -22,17 +22,22 @@ def read_show(name: str, members: Sequence[KnownMember], releases: Mapping[str, 
     summaries, _ = yield from status_queries.list_all(orchestration_members(members))
     named = [one for one in summaries if one.task.name == name]
     chosen = [one for one in named if one.status not in {RolloutStatus.OK, RolloutStatus.ENDED}] or named
-    return (yield from _advise(chosen[-1].task.id, members, releases)) if chosen else Advice()
+    advice = (yield from _advise(chosen[-1].task.id, members, releases)) if chosen else Advice()
+    return advice or (yield from _advise_catching_up(members, releases))
 
 
 def read_doctor(members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
     """Return the first recovery suggestion that `serfmp doctor` would print."""
     survey = Survey(ListRuns(wants_last_runs=True, history=History.OPEN), orchestration_members(members))
     summaries = yield from status_queries.summarize_all(survey, History.OPEN)
-    rejected = {node: reply.last_runs for node, reply in survey.replies.items()}
+    rejected = {node: [run for run in one.last_runs if run.is_rejected] for node, one in survey.replies.items()}
     for trouble in list_troubles(summaries, rejected, ClusterView(members), releases):
         if advice := (yield from _advise(trouble.rollout, members, releases)):
             return advice
+    return (yield from _advise_catching_up(members, releases))
+
+
+def _advise_catching_up(members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
     survey = Survey(ListRuns(wants_last_runs=True, history=History.NONE), orchestration_members(members))
     yield survey
     found = (advise_catching_up(report_on(release, members, survey.replies)) for release in releases.values())

@@ -51,7 +51,7 @@ def advise_without_agent(report: RolloutReport, kept: KeptRelease | None) -> Adv
 
 
 def advise_catch_up(kept: KeptReport) -> Advice:
-    """Suggest a command to update hosts that are waiting because the release failed on another host."""
+    """Say what to do about hosts that lack the desired release."""
     return _with_addresses(next_steps.advise_catch_up(kept))
 
 
