@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -183,6 +183,8 @@ class History:
                 host.restart(reboots=True)
                 if not host.is_stopped:
                     host.start_application()
+            if OPERATOR in host.drains and not host.is_stopped:  # a deploy by -tag has started it again
+                host.set_drained(is_drained=False)
         self._wait(2)
         if self.setup.recoveries and report and report.outcome is RolloutOutcome.OK and report.plan.task.keep:
             payload = report.plan.task.payload
@@ -252,7 +254,7 @@ class History:
         for _ in range(REMEDIES_LIMIT):
             report = self._main.progress.report() if self._main else None
             advice = self._read_advice()
-            is_done = self._is_healthy()
+            is_done = self._is_healthy(apart_from=self._find_sick_afterward())
             if report is None or (report.outcome is RolloutOutcome.REFUSED and not advice[Recovery.COMMAND]):
                 break  # its error names the obstacle
             if report.outcome is not RolloutOutcome.OK and not is_done:
@@ -346,9 +348,16 @@ class History:
             self._say(f"advice, to {place}: {advice.repair or ''.join(one.command for one in advice.remedies[:1])}")
         return found
 
-    def _is_healthy(self) -> bool:
+    def _is_healthy(self, apart_from: Collection[str] = ()) -> bool:
         """Return whether the live hosts serve one release."""
-        return any(self._serves_everywhere(host.installed) for host in self._hosts)
+        fleet = {host.name for host in self._find_fleet()}.difference(apart_from)
+        return any(fleet <= self._find_serving(host.installed) for host in self._hosts)
+
+    def _find_sick_afterward(self) -> set[str]:
+        """Return the hosts that were `ok` when the last rollout ended, and now fail whichever release they run."""
+        report = self._main.progress.report() if self._main else None
+        nodes = report.nodes if report and report.is_ended else {}
+        return {name for name, status in nodes.items() if status.state is RunState.OK and self._nodes[name].is_sick}
 
     def _has_late_crash(self) -> bool:
         """Return whether the new release started successfully on some host and later crashed there."""
