@@ -273,6 +273,8 @@ class History:
                 self._run_first_remedy(replace(advice[place].remedies[0], payload=GOOD), report)
                 continue
             said = advice[Recovery.COMMAND].repair
+            if "the next retry installs it" in advice[place].repair and not self._needs_person():
+                self._wait(CATCH_UP_TIME, self._is_healthy)
             if advice[place].repair or (said and not said.startswith(TYPO.decode())):
                 break
             self._run_first_remedy(advice[place].remedies[0], report)
@@ -354,10 +356,10 @@ class History:
         return any(fleet <= self._find_serving(host.installed) for host in self._hosts)
 
     def _find_sick_afterward(self) -> set[str]:
-        """Return the hosts that were `ok` when the last rollout ended, and now fail whichever release they run."""
+        """Return the hosts that passed the gate with an ended rollout's release, and now fail with any release."""
         report = self._main.progress.report() if self._main else None
-        nodes = report.nodes if report and report.is_ended else {}
-        return {name for name, status in nodes.items() if status.state is RunState.OK and self._nodes[name].is_sick}
+        passed = (RunState.OK, report.plan.task.payload) if report and report.is_ended else None
+        return {host.name for host in self._hosts if host.is_sick and (host.last_state, host.installed) == passed}
 
     def _has_late_crash(self) -> bool:
         """Return whether the new release started successfully on some host and later crashed there."""
