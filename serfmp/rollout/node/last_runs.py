@@ -20,8 +20,10 @@ def list_last_runs(store: RunStore, name: str) -> tuple[LastRun, ...]:
         task = run.task
         has_begun = run.state not in {RunState.WAITING, RunState.DRAINING}
         if task and has_begun and name in {"", task.name} and task.name not in found:
-            previous = _find_previous(store.find_named(name), task.payload) if name else b""
-            found[task.name] = LastRun(task.name, run.id, task.payload, run.state, _is_rejected(run, task), previous)
+            good = [one.task for one in store.find_named(name) if one.task and _has_succeeded(one, one.task)]
+            repeats = run.state is not RunState.OK and good and good[0].payload == task.payload
+            past = _find_previous(good, task.payload), task.payload if repeats else b""
+            found[task.name] = LastRun(task.name, run.id, task.payload, run.state, _is_rejected(run, task), *past)
     return tuple(found.values())[:LAST_RUNS_LIMIT]
 
 
@@ -34,11 +36,10 @@ def _was_aborted(run: StoredRun, task: RolloutTask) -> bool:
     return run.verdict == VERDICT_ABORTED and not task.rollback  # each repetition of a rollback aborts the last one
 
 
-def _find_previous(newest_first: Iterable[StoredRun], payload: bytes) -> bytes:
-    for run in newest_first:
-        if run.task and run.state is RunState.OK and not _was_aborted(run, run.task):
-            if run.task.payload != payload:
-                return run.task.payload
-            if run.task.rollback:
-                break
-    return b""
+def _has_succeeded(run: StoredRun, task: RolloutTask) -> bool:
+    return run.state is RunState.OK and not _was_aborted(run, task)
+
+
+def _find_previous(newest_first: Iterable[RolloutTask], payload: bytes) -> bytes:
+    last = next((task for task in newest_first if task.payload != payload or task.rollback), None)
+    return last.payload if last and last.payload != payload else b""

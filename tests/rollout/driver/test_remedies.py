@@ -21,6 +21,7 @@ def ran(payload, previous=b"", *, is_rejected=False):
     [
         (None, [ran(b"bad")], []),
         (V1, [], [b"v1"]),
+        (None, [replace(ran(b"v1", b"v0", is_rejected=True), state=RunState.FAILED, repeated=b"v1")], [b"v1"]),
         (V1, [ran(b"bad", b"v2"), ran(b"v2"), ran(b"v1")], [b"v2", b"v1"]),
         (V1, [ran(b"v2"), ran(b"v1")], [b"v1"]),
         (None, [ran(b"aborted", b"v1", is_rejected=True)], [b"v1"]),

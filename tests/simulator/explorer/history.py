@@ -153,6 +153,7 @@ class History:
             self._settle()
             self._hosts[0].fails_handlers = False
             self._hosts[0].drains.clear()
+            self._hosts[0].out_since = math.inf
         elif self.setup.complication is Complication.STOPPED:
             self._hosts[-1].retire(drain=self.setup.registers and not self.setup.declares)
         elif self.setup.complication is Complication.MAINTAINED:
