@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
@@ -513,7 +514,9 @@ class History:
         if report.outcome is RolloutOutcome.OK and is_alone:
             if (kept := self._home.releases.get(NAME)) and kept.payload != task.payload and not report.plan.left_out:
                 self._add_violation("desired: new hosts install another release")
-            for host in self._find_fleet():
+            # The other rollout may end while this one still spreads its verdict. It then reports the failure itself.
+            taken = re.findall(r"another rollout has taken (\w) out of service", " ".join(report.warnings))
+            for host in (one for one in self._find_fleet() if one.name not in taken):
                 has_release = host.installed == task.payload and host.has_started and NAME not in host.drains
                 if not has_release and host.name not in {*report.absent, *report.plan.left_out, *command.progress.skip}:
                     self._add_violation("verdict: ok, but a host does not serve the release")
