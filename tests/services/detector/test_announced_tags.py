@@ -8,7 +8,7 @@ from serfmp.errors import UserError
 from serfmp.model.owned_tags import LocalService
 from serfmp.model.requests import DrainRequest, HealthRequest, TagsRequest
 from serfmp.model.services.announcing import validate_room
-from serfmp.services.detector.announced_tags import FIRST_RESULT_TIME
+from serfmp.services.detector.announced_tags import ANNOUNCEMENTS_BURST, FIRST_RESULT_TIME, FLAPPING_INTERVAL
 from tests.detector.rig import Rig
 from tests.detector.serf.announcing import DB, PASSING, START, WEB, ask, of_type, start, tags
 
@@ -31,12 +31,26 @@ def test_a_service_is_up_until_its_lease_ends_also_after_a_restart_of_the_detect
     assert tags(rig)["svc.web"] == "80:down"
 
 
-def test_changes_of_health_are_announced_once_a_second():
+def flap(rig, changes):
+    for number in range(changes):
+        ask(rig, HealthRequest((), ("web",), 5.0) if number % 2 else PASSING, 0.125)
+
+
+def test_rare_changes_of_health_are_announced_without_delay():
     rig = start()
-    for number in range(19):
-        ask(rig, HealthRequest((), ("web",), 5.0) if number % 2 else PASSING, 0.15)
+    rig.pass_time(ANNOUNCEMENTS_BURST * FLAPPING_INTERVAL)
+    seen = []
+    for number in range(ANNOUNCEMENTS_BURST):
+        ask(rig, HealthRequest((), ("web",), 5.0) if number % 2 else PASSING, 0.01)
+        seen.append(tags(rig)["svc.web"])
+    assert seen == ["80", "80:down"] * (ANNOUNCEMENTS_BURST // 2)
+
+
+def test_a_flapping_service_is_announced_once_a_second_and_ends_in_its_last_state():
+    rig = start()
+    flap(rig, 8 * 60 + 1)
     rig.pass_time(1.0)
-    assert 2 <= len(of_type(rig, MemberChanged)) <= 1 + 4
+    assert 30 <= len(of_type(rig, MemberChanged)) <= 1 + 61 + ANNOUNCEMENTS_BURST
     assert tags(rig)["svc.web"] == "80"
 
 
