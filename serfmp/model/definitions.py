@@ -16,7 +16,7 @@ REGISTRATIONS_TABLE: Final = "registrations"
 OWN_RECORD_TABLE: Final = "own record"
 """Name of the table that holds the local node's service record, as a `RecordVersion`.
 
-Service changes appear here immediately, up to a second before they are gossiped.
+Service changes appear here immediately, up to a second before they are gossiped. The record is not compressed.
 """
 
 NEEDS_REGISTRATION: Final = "registration is disabled on this agent; set registration = true, and restart it"

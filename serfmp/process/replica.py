@@ -46,6 +46,8 @@ class Replica:
         """Each member's encoded service instances, if any, by member name."""
         self.on_change: list[Callable[[str, Member | None], None]] = []
         """Called with the name and the new state of each member that has changed; None if it was removed."""
+        self.on_replace: list[Callable[[Member | None, Member | None], None]] = []
+        """Called after `on_change` with the member's previous and new state."""
         self.on_record: list[Callable[[Member], None]] = []
         """Called after `on_change` if the member's service record has changed."""
         self.on_table: list[Callable[[], None]] = []
@@ -129,6 +131,7 @@ class Replica:
         former_record = self.records.get(member.name, b"")
         known = self.rows.get(member.name), self.versions.get(member.name, ""), former_record
         if known != (row, member.version, member.record):
+            former = self.member(member.name) if self.on_replace else None
             self.rows[member.name] = row
             self.versions.pop(member.name, None)
             if member.version:
@@ -136,21 +139,24 @@ class Replica:
             self.records.pop(member.name, None)
             if member.record:
                 self.records[member.name] = member.record
-            self._report(member.name, member)
+            self._report(member.name, former, member)
         if member.record != former_record:
             for callback in self.on_record:
                 callback(member)
 
     def _remove(self, name: str) -> None:
-        self.versions.pop(name, None)
-        self.records.pop(name, None)
-        if self.rows.pop(name, None) is not None:
-            self._report(name, None)
+        if former := self.member(name):
+            del self.rows[name]
+            self.versions.pop(name, None)
+            self.records.pop(name, None)
+            self._report(name, former, None)
 
-    def _report(self, name: str, member: Member | None) -> None:
+    def _report(self, name: str, former: Member | None, member: Member | None) -> None:
         self._counts = None
         for callback in self.on_change:
             callback(name, member)
+        for compare in self.on_replace:
+            compare(former, member)
 
 
 def _decode(row: Row, record: bytes) -> Member:

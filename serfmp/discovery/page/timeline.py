@@ -12,7 +12,8 @@ from msgspec import Struct
 
 from serfmp.bound import Bound
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.services.instances import ServiceState, instances_of, ordinary_tags
+from serfmp.model.services.changes import find_changes
+from serfmp.model.services.instances import Instance, ServiceState, ordinary_tags
 
 CHANGES_LIMIT: Final[Annotated[int, Bound("the oldest is dropped", memory="it * 512")]] = 400
 """Maximum number of member and service changes in the web UI's timeline."""
@@ -78,11 +79,10 @@ class Timeline:
             return
         if old is not None and (tags := _describe_tag_changes(old, new)):
             self._add(self._tag_changes, "tags", node=new.name, detail=_one_line(tags))
-        after = _service_states(new)
+        before, after = map(_service_states, find_changes(None if has_new_status else old, new))
         # A join already suggests that the member's instances pass, so only the others get an entry.
-        before = (
-            dict.fromkeys(after, ServiceState.PASSING.value) if old is None or has_new_status else _service_states(old)
-        )
+        if has_new_status:
+            before = dict.fromkeys(after, ServiceState.PASSING.value)
         for (service, id), state in sorted((dict.fromkeys(before, "removed") | after).items() - before.items()):
             self._add(self._changes, "service", node=new.name, name=service, state=str(state), id=id)
 
@@ -116,5 +116,5 @@ def _describe_tag_changes(old: Member, new: Member) -> str:
     return ", ".join(f"{key}={after[key]}" if key in after else f"{key} removed" for key in changed)
 
 
-def _service_states(member: Member) -> dict[tuple[str, str], str]:
-    return {(one.service, one.id): one.state for one in instances_of(member)}
+def _service_states(instances: list[Instance]) -> dict[tuple[str, str], str]:
+    return {(one.service, one.id): one.state for one in instances}

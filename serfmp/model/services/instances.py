@@ -43,6 +43,8 @@ DRAINED_SUFFIX: Final = ":out"
 DRAIN_TAG: Final = "drain"
 STALE_STATUS: Final = "kept"
 """The member status that RPC reports for a lost member whose last known instances are still served."""
+OFFERING_STATUSES: Final = frozenset({"alive", "failed", STALE_STATUS})
+"""The statuses in which a member has instances."""
 NAME_RULE: Final = "1 to 63 lower-case letters, digits and hyphens, with no hyphen at either end"
 """The rule of `is_service_name`, for error messages."""
 
@@ -155,12 +157,12 @@ def read_instances(
 
     `status` is the label, such as `alive`. A member that is leaving or has left offers no service.
     """
-    if status not in {"alive", "failed", STALE_STATUS}:
+    if status not in OFFERING_STATUSES:
         return []
     found = _read_tags(node, address, status, tags)
     if record:
         # Trust the drain tag, because the record that shows the drain may arrive late, or never.
-        owner = _Owner(node, address, status, DRAIN_TAG in tags)
+        owner = Owner(node, address, status, DRAIN_TAG in tags)
         is_few = 0 < len(only) <= _SEARCHED_SERVICES
         recorded, described = _search_record(owner, record, only) if is_few else _read_whole_record(owner, record)
         undescribed = [instance for instance in found if instance.service not in described]
@@ -168,7 +170,7 @@ def read_instances(
     return [instance for instance in found if instance.service in only] if only else found
 
 
-class _Owner(NamedTuple):
+class Owner(NamedTuple):
     """The cluster member that hosts a service instance."""
 
     node: str
@@ -179,7 +181,7 @@ class _Owner(NamedTuple):
 
 # A change of one instance brings the whole record again, and several readers compare it with the last one.
 @lru_cache(maxsize=2)
-def _read_whole_record(owner: _Owner, record: bytes) -> tuple[list[Instance], set[str]]:
+def _read_whole_record(owner: Owner, record: bytes) -> tuple[list[Instance], set[str]]:
     """Decode a member's service instances. The result is cached, so do not mutate it.
 
     Also return the service names whose `svc.NAME` node tags are now redundant.
@@ -189,15 +191,15 @@ def _read_whole_record(owner: _Owner, record: bytes) -> tuple[list[Instance], se
         read.pop(gone, None)
     found = []
     for id, entry in entries:
-        decoded = read[id, entry] = read.get((id, entry)) or _read_entry(owner, id, entry)
+        decoded = read[id, entry] = read.get((id, entry)) or read_instance(owner, id, entry)
         found.append(decoded)
     return _collect(found)
 
 
-def _search_record(owner: _Owner, record: bytes, services: Collection[str]) -> tuple[list[Instance], set[str]]:
+def _search_record(owner: Owner, record: bytes, services: Collection[str]) -> tuple[list[Instance], set[str]]:
     """Like `_read_whole_record`, but skip the entries that have none of `services` as their name or ID."""
     texts, entries = encode_texts(services), split_entries(record).items()
-    return _collect(_read_entry(owner, id, entry) for id, entry in entries if has_text(entry, texts))
+    return _collect(read_instance(owner, id, entry) for id, entry in entries if has_text(entry, texts))
 
 
 def _collect(decoded: Iterable[tuple[Instance | None, bool]]) -> tuple[list[Instance], set[str]]:
@@ -209,7 +211,8 @@ def _collect(decoded: Iterable[tuple[Instance | None, bool]]) -> tuple[list[Inst
     return sorted(instances, key=attrgetter("service", "id")), described
 
 
-def _read_entry(owner: _Owner, id: str, entry: bytes) -> tuple[Instance | None, bool]:
+def read_instance(owner: Owner, id: str, entry: bytes) -> tuple[Instance | None, bool]:
+    """Decode an entry of a record. Return its instance, or None if it is invalid, and whether it has a `svc.` tag."""
     recorded = read_entry(id, entry)
     if recorded is None:
         return None, False
@@ -219,7 +222,7 @@ def _read_entry(owner: _Owner, id: str, entry: bytes) -> tuple[Instance | None, 
 
 
 @lru_cache(maxsize=2)
-def _last_entries(_owner: _Owner) -> dict[tuple[str, bytes], tuple[Instance | None, bool]]:
+def _last_entries(_owner: Owner) -> dict[tuple[str, bytes], tuple[Instance | None, bool]]:
     """Return a member's mutable cache of decoded service instances, keyed by `(ID, encoded bytes)`."""
     return {}
 

@@ -17,13 +17,16 @@ from serfmp.wire.errors import WireError
 NO_RECORD = RecordVersion()
 
 
-def make_version(entries: Mapping[str, bytes]) -> RecordVersion:
-    """Build a compressed, hashed service record from these entries."""
+def make_version(entries: Mapping[str, bytes], level: int = zlib.Z_BEST_SPEED) -> RecordVersion:
+    """Build a hashed service record from these entries, with this level of compression.
+
+    Every agent does this at each change of a record. zlib's default level saves a sixth, in nearly three times as long.
+    """
     if not entries:
         return NO_RECORD
     # The hash is that of the plain bytes, because two builds of zlib may compress them differently.
     joined = join_entries(entries)
-    return RecordVersion(_hash(joined), zlib.compress(joined), sum(map(len, entries.values())))
+    return RecordVersion(_hash(joined), zlib.compress(joined, level), sum(map(len, entries.values())))
 
 
 def hash_record(record: bytes) -> str:

@@ -108,7 +108,7 @@ def list_heartbeats(registrations: Iterable[Registration]) -> list[CheckStatus]:
     return rows
 
 
-@lru_cache(maxsize=_SPECS_CACHED)  # every change of a registration lists all probes again
+@lru_cache(maxsize=_SPECS_CACHED)  # every change of a check's state lists its instance's probes again
 def _read_probe(encoded: bytes) -> CheckSpec:
     probe = msgspec.msgpack.decode(encoded)
     return read_check(_AT_ONCE | {key: probe[key] for key in _PROBE_KEYS if key in probe})

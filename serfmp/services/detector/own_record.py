@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Collection, Iterable, Mapping
 
 from msgspec.structs import replace
@@ -43,7 +44,7 @@ class OwnRecord:
         drained: Collection[str],
         missing: Iterable[MissingService] = (),
     ) -> RecordVersion:
-        """Return the local service record.
+        """Return the local service record, in zlib's format but uncompressed, because it may never leave this host.
 
         `passing` and `awaited` (no check result yet) hold instance IDs. `drained` holds service names, or "" for the
         whole node.
@@ -58,17 +59,27 @@ class OwnRecord:
             if service.id not in awaited:
                 wanted[service.id] = describe_configured(service, is_passing=service.id in passing, has_tag=has_tag)
             elif service.id in self._instances:  # it stays as it was until its check has a result
-                wanted[service.id] = self._instances[service.id]
-        for id, instance in wanted.items():
-            is_drained = "" in drained or instance.definition.name.lower() in drained
-            if is_drained != instance.is_drained:
-                wanted[id] = replace(instance, is_drained=is_drained)
+                wanted[service.id] = replace(self._instances[service.id], is_drained=False)
+        for id, instance in wanted.items() if drained else ():
+            if "" in drained or instance.definition.name.lower() in drained:
+                wanted[id] = replace(instance, is_drained=True)
         missing = [replace(one, is_drained="" in drained or one.name in drained) for one in missing]
         if self._version is None or wanted != self._instances or missing != self._missing:
-            self._entries = {id: self._encode(instance) for id, instance in wanted.items()}
+            known, entries = self._instances, self._entries
+            self._entries = {
+                id: entries[id] if id in entries and known[id] is instance else encode_entry(instance)
+                for id, instance in wanted.items()
+            }
             self._instances, self._missing = wanted, missing
-            self._version = make_version(self._entries | ({MISSING_KEY: encode_missing(missing)} if missing else {}))
+            self._version = make_version(self._all_entries(), zlib.Z_NO_COMPRESSION)
         return self._version
+
+    def compress(self) -> RecordVersion:
+        """Return the record that `build` last returned, compressed for peers."""
+        return make_version(self._all_entries())
+
+    def _all_entries(self) -> Entries:
+        return self._entries | ({MISSING_KEY: encode_missing(self._missing)} if self._missing else {})
 
     def validate_room(self, instance: RecordedInstance, tagged: Iterable[LocalService], spare_bytes: int) -> None:
         """Raise `UserError` unless the local service record has room for a new or changed instance."""
@@ -88,11 +99,6 @@ class OwnRecord:
                 f"the instance needs {growth} more bytes, but only {max(spare_bytes, 0)} are left for the "
                 "cluster's service records; remove instances, or prune failed members"
             )
-
-    def _encode(self, instance: RecordedInstance) -> bytes:
-        id = instance.definition.id
-        is_unchanged = id in self._entries and self._instances[id] == instance
-        return self._entries[id] if is_unchanged else encode_entry(instance)
 
 
 def describe_configured(service: LocalService, *, is_passing: bool, has_tag: bool) -> RecordedInstance:

@@ -29,7 +29,7 @@ class Host(VirtualTime):
         self.channel = ScriptedChannel(self.loop, self.sent, ignore, 0)
         self.channel.answer = lambda request: (self.excused if isinstance(request, DampingRequest) else None, "")
         self.runner = Runner(self.child, SimpleNamespace(children=ScriptedChildren(), create=lambda _action: self))
-        self.checks = Checks(self.child, self.channel, self.runner)
+        self.checks = Checks(self.child, self.channel, self.runner, list)
 
     def start(self, invocation, on_end):
         self.starts.append(round(self.now - START, 2))
