@@ -10,7 +10,7 @@ import pytest
 from msgspec import structs
 
 from serfmp.detector.effects import Count, SendPacket
-from serfmp.detector.swim.gossip import EVENTS_BURST
+from serfmp.detector.swim.gossip import EVENTS_BURST, FOLLOW_UPS
 from serfmp.detector.swim.recent_changes import REPEATED_PERIODS
 from serfmp.model.core_config import LAN, LOCAL, WAN
 from serfmp.model.requests import EventRequest
@@ -74,6 +74,19 @@ def test_messages_of_several_nodes_are_sent_to_all_of_them() -> None:
         rig.serf(UserEvent(1, f"e{number}", b"", coalesce=False), rig.node(f"n{number}").endpoint)
     rig.pass_time(0.011)
     assert len(event_packets(rig)) == 3
+
+
+@pytest.mark.parametrize(("names", "sent"), [("aaaaaaaa", 1 + FOLLOW_UPS), ("abcdefgh", 1)])
+def test_only_a_few_updates_of_one_member_bypass_the_gossip_timer(names: str, sent: int) -> None:
+    rig = rig_with(5, profile=structs.replace(LAN, gossip_interval=3600.0))
+    rig.pass_time(3601)
+    rounds = 0
+    for number, name in enumerate(names):
+        rig.take()
+        rig.alive(name, 1 + number, meta=pack(number))
+        rig.pass_time(0.02)
+        rounds += any(isinstance(effect, SendPacket) for effect in rig.take())
+    assert rounds == sent
 
 
 def test_messages_of_a_burst_share_packets() -> None:
