@@ -7,7 +7,7 @@ In a storm, a later change of a member replaces an earlier one in every queue, a
 
 - The detector gets packets that have only alive messages every 0.1 s.
 - DNS, HTTP, RPC and the web UI get updates every 0.1 s, but joins, leaves and failures immediately.
-- Handlers, streams and watches get coalesced events. Templates wait for those, which then take 3 s instead of 1 s.
+- Handlers and streams get coalesced events, which then take 3 s instead of 1 s.
 - The log has one summary every 5 s instead of the `EventMemberUpdate` lines.
 
 The remaining cost comes from packets: the gossip process alone, which only reads, filters and sends them, needs about

@@ -48,8 +48,6 @@ class Replica:
         """Called with the name and the new state of each member that has changed; None if it was removed."""
         self.on_replace: list[Callable[[Member | None, Member | None], None]] = []
         """Called after `on_change` with the member's previous and new state."""
-        self.on_record: list[Callable[[Member], None]] = []
-        """Called after `on_change` if the member's service record has changed."""
         self.on_table: list[Callable[[], None]] = []
         """Called when a whole member table has arrived."""
         self.own_record = TableCopy(OWN_RECORD_TABLE, RecordVersion, self._on_own_record)
@@ -128,8 +126,7 @@ class Replica:
                 del tags[RECORD_TAG]
             member = replace(member, tags=tags, record=own.record)
         row = pack(member_map(member)), member.status, _share(pack(dict(sorted(member.tags.items()))))
-        former_record = self.records.get(member.name, b"")
-        known = self.rows.get(member.name), self.versions.get(member.name, ""), former_record
+        known = self.rows.get(member.name), self.versions.get(member.name, ""), self.records.get(member.name, b"")
         if known != (row, member.version, member.record):
             former = self.member(member.name) if self.on_replace else None
             self.rows[member.name] = row
@@ -140,9 +137,6 @@ class Replica:
             if member.record:
                 self.records[member.name] = member.record
             self._report(member.name, former, member)
-        if member.record != former_record:
-            for callback in self.on_record:
-                callback(member)
 
     def _remove(self, name: str) -> None:
         if former := self.member(name):

@@ -8,8 +8,11 @@ import pytest
 from serfmp.client import Client
 from serfmp.errors import UserError
 from serfmp.render.filters import TextMap
+from serfmp.wire.messages import Alive, Dead
+from serfmp.wire.tags import encode_tags
 from tests.harness import eventually
 from tests.harness.commands import run_command
+from tests.harness.invented_members import PORT, VERSIONS, address, send_gossip
 from tests.harness.waiting import let_pass
 from tests.render.test_render import DEADLINE_S, renderer
 from tests.render.test_templates import compiled, node
@@ -176,3 +179,33 @@ def test_a_service_that_was_already_failing_keeps_no_dead_host_in_the_file_of_th
     other.kill()
     agent.wait_statuses({"one": "alive", "other": "failed"}, DEADLINE_S)
     assert [render_once(), render_once()] == [(0, "1 0")] * 2
+
+
+@pytest.mark.integration
+def test_only_a_failure_waits_for_coalescing_so_a_host_that_returns_changes_no_file(launch, tmp_path):
+    source, out, history = tmp_path / "t.j2", tmp_path / "out", tmp_path / "history"
+    source.write_text("{{ services.web | passing | map(attribute='port') | join(' ') }}\n")
+    patient = {"coalesce_period": "1h", "quiescent_period": "1h", "suspicion_mult": 100, "fast_fail_timeout": "0s"}
+    (tmp_path / "a.json").write_text(json.dumps(patient))
+    agent = launch.serfmp("a", tags={"svc.web": "1"}, extra=[f"-config-file={tmp_path}/a.json"], profile="lan")
+    other = launch.serfmp("b", tags={"svc.web": "2"}, join=[agent])
+
+    def announce(incarnation):
+        send_gossip(agent, [Alive(incarnation, "c", address(0), PORT, encode_tags({"svc.web": "3"}), VERSIONS)])
+
+    def wait_for(*lines):
+        # The renderer would read all members after a minute anyway.
+        eventually(lambda: history.exists() and history.read_text().splitlines() == [*lines], 30, f"reloads: {lines}")
+
+    with renderer(agent, f"-template={source}:{out}:cat {out} >> {history}"):
+        wait_for("1 2")
+        announce(1)
+        wait_for("1 2", "1 2 3")
+        send_gossip(agent, [Dead(1, "c", "b")])
+        agent.wait_statuses({"a": "alive", "b": "alive", "c": "failed"}, DEADLINE_S)
+        other.set_tags({"svc.web": "2:down"})
+        wait_for("1 2", "1 2 3", "1 3")
+        announce(2)
+        agent.wait_statuses(dict.fromkeys("abc", "alive"), DEADLINE_S)
+        other.set_tags({"svc.web": "4"})
+        wait_for("1 2", "1 2 3", "1 3", "1 4 3")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 from serfmp.bound import Bound
 from serfmp.io.rpc.encoding import encode_header
 from serfmp.model.handler_specs import Pattern, parse_pattern
+from serfmp.model.members import Member, MemberStatus
 from serfmp.model.rpc_commands import LogItem
 from serfmp.process import frame_codec, frames
 from serfmp.process.frames import LogLine
@@ -113,7 +114,7 @@ class EventStream(ItemQueue):
     def __init__(self, sequence: int, filters: tuple[Pattern, ...], *, with_records: bool = False) -> None:
         super().__init__(sequence)
         self.with_records = with_records
-        """Whether a change of a member's service record is also delivered as a `member-update`."""
+        """Whether the changes that `is_sent_uncoalesced` selects are also delivered, each as a `member-update`."""
         self._filters = filters
         self.is_waiting = False
         """Whether events are skipped because the detector has yet to confirm the subscription."""
@@ -238,3 +239,12 @@ class LogReceiver:
         self.ring.append(line)
         for callback in self.on_line:
             callback(line)
+
+
+def is_sent_uncoalesced(former: Member | None, member: Member) -> bool:
+    """Return whether renderers learn of a member's change immediately.
+
+    A failure reaches them only as a coalesced event, because the member may return.
+    """
+    has_new_record = member.record != (former.record if former else b"")
+    return has_new_record or member.status in {MemberStatus.ALIVE, MemberStatus.LEFT}
