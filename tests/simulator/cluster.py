@@ -62,6 +62,7 @@ class Overrides(TypedDict, total=False):
     tags: Mapping[str, str]
     services: tuple[LocalService, ...]
     registration: bool
+    dns_addr: str
     has_state_dir: bool
     boot: str
     version: str

@@ -190,6 +190,7 @@ class LargeCluster(Cluster):
         *,
         by_joins: bool = False,
         registrations: Collection[Registration] = (),
+        dns_addr: str = "",
     ) -> None:
         """Create a cluster of `size` members, each with the given service `registrations`.
 
@@ -202,6 +203,7 @@ class LargeCluster(Cluster):
             tags=TAGS,
             services=SERVICES,
             orchestration=True,
+            dns_addr=dns_addr,
             coalesce_period=3.0,
             quiescent_period=1.0,
             registration=bool(registrations),

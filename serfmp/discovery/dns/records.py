@@ -7,6 +7,10 @@ and as many of these records as fit.
 | the address of its node     | `LABEL.node.DOMAIN`     | that address                                  |
 | an IP address of its own    | `HEX.addr.DOMAIN`       | that address                                  |
 | a host name                 | that name               | a CNAME, if no instance has an IP address     |
+
+An answer omits the records of silent members (`serfmp.services.detector.silence`), if at least half of its records
+remain. Many silent members suggest a fault of this agent, or an overload that would crush the rest. HTTP, watches and
+templates wait for the verdict, because their readers reload or move keys at each change.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ import socket
 import struct
 from array import array
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from enum import Enum, auto
 from itertools import accumulate
 from typing import Final
@@ -95,10 +99,14 @@ class RecordSet:
 
 
 class RecordEncoder:
-    """Encodes the records of one domain, which is given in its wire form."""
+    """Encodes the records of one domain, which is given in its wire form.
 
-    def __init__(self, domain: bytes, ttl: int) -> None:
+    The caller keeps `silent`, the names of the silent members, up to date.
+    """
+
+    def __init__(self, domain: bytes, ttl: int, silent: Collection[str]) -> None:
         self._ttl = ttl
+        self._silent = silent
         self._nodes = dns.encode_label("node") + domain
         self._addresses = dns.encode_label("addr") + domain
 
@@ -115,14 +123,14 @@ class RecordEncoder:
 
         With `is_near`, only the first (nearest) address is included.
         """
-        # Several instances can have one address, and a record must not be repeated.
-        addresses = [address for address in dict.fromkeys(map(_address_of, listings)) if address]
+        addresses = [(address, one) for one in listings if (address := _address_of(one))]
         if not addresses:
             # A name has at most one CNAME, and no address beside it.
-            names = [name for one in listings if (name := _encode_host_name(one.own_address))]
+            names = list(self._choose((_encode_host_name(one.own_address), one) for one in listings))
             aliases = [dns.encode_record(ASKED_NAME, dns.CNAME, self._ttl, name) for name in names[:1]]
             return RecordSet(aliases, service=service, alias=b"".join(names[:1]))
-        chosen = [address for address in addresses if kind in {dns.ANY, ADDRESS_TYPES[len(address)]}]
+        wanted = ((address, one) for address, one in addresses if kind in {dns.ANY, ADDRESS_TYPES[len(address)]})
+        chosen = list(self._choose(wanted))
         if is_near:
             chosen = chosen[:1]
         return RecordSet([self.address_record(address) for address in chosen], rotates=True, service=service)
@@ -132,14 +140,14 @@ class RecordEncoder:
 
         With `is_near`, priorities follow the listings' order.
         """
-        answers: dict[bytes, Listing] = {}
+        records = []
         for rank, listing in enumerate(listings, 1):
             if is_near:
                 record = self._srv_record(listing, min(rank, 0xFFFF))
             else:
                 record = listing.srv = listing.srv or self._srv_record(listing, 1)
-            if record:
-                answers.setdefault(record, listing)
+            records.append((record, listing))
+        answers = self._choose(records)
         extras: dict[bytes, bytes] = {}
         start = dns.HEADER_SIZE + len(asked) + 4 + _TARGET_OFFSET
         for record, listing in answers.items():
@@ -149,6 +157,21 @@ class RecordEncoder:
                 extras[target] = self.address_record(address, dns.encode_pointer(start) or target)
             start += len(record)
         return RecordSet(list(answers), list(extras.values()), service=service, is_srv=True)
+
+    def _choose(self, candidates: Iterable[tuple[bytes, Listing]]) -> dict[bytes, Listing]:
+        """Return the distinct records that are not empty, in order. Omit those of silent members if half remain.
+
+        Several instances can have one record, such as an address. It remains if any of their members is not silent.
+        """
+        records: dict[bytes, Listing] = {}
+        heard: dict[bytes, Listing] = {}
+        silent = self._silent
+        for record, listing in candidates:
+            if record:
+                records.setdefault(record, listing)
+                if silent and listing.node not in silent:
+                    heard.setdefault(record, listing)
+        return heard if silent and 2 * len(heard) >= len(records) else records
 
     def _srv_record(self, listing: Listing, priority: int) -> bytes:
         """Return an instance's SRV record, or b"" if its host name is not a valid DNS name."""

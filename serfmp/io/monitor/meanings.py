@@ -133,6 +133,7 @@ TOPICS: Final = {
         "serfmp.services.expired": "Services marked down because the worker stopped reporting check results",
         "serfmp.services.doubt": "1 while the agent's view of services may be stale",
         "serfmp.services.remembered": "Unreachable members whose last known instances are retained",
+        "serfmp.services.silent": "Silent members with services, which DNS avoids",
         "serfmp.registrations": "Instances registered with this agent",
         "serfmp.registrations.added": "Instances registered with this agent since its start",
         "serfmp.registrations.removed": "Instances deregistered from this agent",
