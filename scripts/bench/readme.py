@@ -49,6 +49,12 @@ HEADLINES: Final = (
         "a silent agent: until the last shows it as failed, s",
     ),
     Headline(
+        "time until a silent host is out of every DNS answer (Serf: until it is detected)",
+        "s",
+        "traffic",
+        "a silent host is out of every DNS answer (Serf: is shown as failed), s",
+    ),
+    Headline(
         "CPU time per event at 100 per second, on two agents",
         "ms",
         "events",

@@ -61,13 +61,13 @@ def _measure_failures(bench: Bench, table: Table) -> None:
 
         def seconds_until_dns_agrees(since: float) -> float:
             for server in servers.values():
-                eventually(lambda at=server: _resolve(at) == passing, 60, f"{server} has {passing}", interval_s=0.01)  # type: ignore[misc]
+                eventually(lambda at=server: resolve(at) == passing, 60, f"{server} has {passing}", interval_s=0.01)  # type: ignore[misc]
             return time.monotonic() - since
 
         seconds_until_dns_agrees(0.0)
         for agent in agents[serfs : serfs + rounds]:
             bench.log(f"the service of {agent.node} is killed")
-            _close_after_next_check(listeners[agent.node])
+            close_after_next_check(listeners[agent.node])
             passing.remove(agent.bind.host)
             seconds = seconds_until_dns_agrees(time.monotonic())
             name = f"a killed service is out of all DNS answers (check every {every:g} s), s"
@@ -89,7 +89,7 @@ def _measure_failures(bench: Bench, table: Table) -> None:
             agent.close()
 
 
-def _close_after_next_check(listener: socket.socket) -> None:
+def close_after_next_check(listener: socket.socket) -> None:
     """Close a listener at the moment from which its failure takes longest to notice."""
     listener.setblocking(False)
     with suppress(BlockingIOError):
@@ -102,7 +102,8 @@ def _close_after_next_check(listener: socket.socket) -> None:
     listener.close()
 
 
-def _resolve(server: Endpoint) -> set[str]:
+def resolve(server: Endpoint) -> set[str]:
+    """Return the addresses of the `web` service."""
     question = dns.message.make_query("web.service.serf.", "A")
     response = dns.query.udp(question, server.host, timeout=10, port=server.port)
     return {record.to_text() for records in response.answer for record in records}
