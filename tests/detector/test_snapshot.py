@@ -26,6 +26,7 @@ from serfmp.process.metrics import Metrics
 from serfmp.wire.serf_messages import UserEvent
 from tests.detector.rig import OWN, Rig
 from tests.harness import eventually
+from tests.harness.disks import SmallDisk, small_disk
 from tests.harness.files import lines
 from tests.harness.read_faults import fail_opens, first_times
 
@@ -240,6 +241,31 @@ def test_a_full_disk_is_logged_once_and_loses_nothing_that_fits_later(
     assert [level for level, _ in writing.logs] == ["ERR", "INFO"]
     state, warnings = load(str(path), rejoin=False)
     assert (sorted(state.alive), state.clock, warnings) == (sorted(f"n{number}" for number in range(50)), 8, [])
+
+
+@pytest.fixture
+def disk() -> Iterator[SmallDisk]:
+    with small_disk() as mounted:
+        yield mounted
+
+
+@pytest.mark.integration
+@pytest.mark.root
+@pytest.mark.parametrize("new_members", [0, 500])
+def test_the_event_clock_stays_current_on_a_full_disk(disk: SmallDisk, new_members: int) -> None:
+    path = disk.path / "s"
+    path.write_text("alive: a 1.2.3.4:5\nalive: b 1.2.3.4:5\n" + "# padding\n" * 400)
+    disk.fill()
+    for start in range(3):
+        writing = Writing(path)
+        for number in range(new_members):
+            writing.writer.save(member(f"n{number}"))
+        for time_ in range(1000 * start + 2, 1000 * start + 1000):  # more lines than a block holds
+            writing.writer.save({"clocks": (1, time_, 1)})
+        writing.until(lambda: load(str(path), False)[0].event_clock == time_ - 1, "the clock is written")  # noqa: B023
+        writing.writer.close(DEADLINE_S)
+        state, warnings = load(str(path), rejoin=False)
+        assert ({"a", "b"} <= state.alive.keys(), warnings) == (True, [])
 
 
 def test_the_last_lines_are_written_and_a_last_failure_is_logged_at_the_end(tmp_path: Path) -> None:
