@@ -9,6 +9,7 @@ Tasks survive worker and agent restarts. If a run has an ID, the restarted worke
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
@@ -41,6 +42,9 @@ FOLLOW_ATTEMPTS: Final = 60
 
 The attempts are `FOLLOW_PAUSE` seconds apart.
 """
+
+_STOP: Final = b"\n"
+"""Any byte after the call asks the server to stop the task."""
 
 _UNKNOWN: Final = Result(error=NO_RESULT, disposition=Disposition.UNKNOWN)
 _DETACHED: Final = Result(
@@ -95,6 +99,7 @@ class TaskRun:
         self.pid = 0
         self.is_answered = False
         """Whether the task server has reported an exit code or an error."""
+        self._is_withdrawn = False
         self._unsent = encode_line(call)
         with ExitStack() as cleanup:
             self._socket = cleanup.enter_context(unix_socket())
@@ -116,15 +121,28 @@ class TaskRun:
     def request_end(self, reason: str) -> None:
         """Ask the task server to stop the task."""
         self._child.log("WARN", "agent", f"Script '{self._title}' {reason}; sending SIGTERM")
-        self._unsent += b"\n"
+        self._unsent += _STOP
         self._send()  # the task must end even if this worker is killed in the next moment
 
     def detach(self) -> None:
-        """Disconnect from the task and leave it running, because the agent is stopping."""
-        if not self.is_answered:
-            # The server drops a call without an ID that still waits for its turn.
-            end = _DETACHED if self.pid or self.has_id else CANCELLED
-            self._result = replace(self._result, error=end.error, disposition=end.disposition)
+        """Disconnect from the task and leave it running, because the agent is stopping.
+
+        The server drops a call without an ID that still waits for its turn. Only the server knows whether the turn has
+        just come, so such a run ends when it answers.
+        """
+        if self.is_answered:
+            self._end()
+        elif self.pid or self.has_id:
+            self._end_as(_DETACHED)
+        elif len(self._unsent) > len(_STOP):  # the server lacks a part of the call
+            self._end_as(CANCELLED)
+        else:
+            self._is_withdrawn, self._unsent = True, b""
+            with suppress(OSError):  # the server has ended; its reports can still be read
+                self._socket.shutdown(socket.SHUT_WR)
+
+    def _end_as(self, end: Result) -> None:
+        self._result = replace(self._result, error=end.error, disposition=end.disposition)
         self._end()
 
     def _send(self) -> None:
@@ -149,7 +167,11 @@ class TaskRun:
         for line in lines:
             with suppress(msgspec.DecodeError):
                 self._add(msgspec.json.decode(line, type=Report))
-        if not data:
+        if self._is_withdrawn and self.is_answered and not self.pid:
+            self._end_as(CANCELLED)
+        elif self._is_withdrawn and self.pid:
+            self.detach()
+        elif not data:
             self._end()
 
     def _add(self, report: Report) -> None:

@@ -106,6 +106,32 @@ def test_a_task_survives_its_agent_and_the_next_agent_can_stop_it(host):
     assert (result.reason, result.output) == ("signal: terminated", b"ready\ncleanup\n")
 
 
+def test_a_stop_cancels_a_call_that_waits_for_its_turn_and_it_never_runs(host, tmp_path):
+    first = host.start("first", "until [ -e go ]; do sleep 0.05; done")
+    host.until(lambda: first.pid, "the first run has started")
+    waiting = host.start("", "touch ran")
+    host.until(lambda: b"waiting for an earlier run" in waiting.progress().errors, "the second run waits")
+    waiting.detach()
+    assert host.take_result("").disposition is Disposition.CANCELLED
+    (tmp_path / "go").touch()
+    host.start("last", "ls")
+    assert b"ran" not in host.take_result("last").output.split()
+    assert host.take_result("first").code == 0
+
+
+def test_a_stop_does_not_cancel_a_call_whose_task_has_just_begun(host, tmp_path):
+    first = host.start("first", "until [ -e go ]; do sleep 0.05; done")
+    host.until(lambda: first.pid, "the first run has started")
+    waiting = host.start("", "touch began; until [ -e end ]; do sleep 0.05; done")
+    host.until(lambda: b"waiting for an earlier run" in waiting.progress().errors, "the second run waits")
+    (tmp_path / "go").touch()
+    eventually((tmp_path / "began").exists, 60, "the task has begun, unnoticed by the worker")
+    waiting.detach()
+    assert host.take_result("").disposition is Disposition.DETACHED
+    (tmp_path / "end").touch()
+    assert host.take_result("first").code == 0
+
+
 def test_a_missing_task_or_server_fails_the_run(host, tmp_path):
     host.start("missing", task="no-such-task")
     assert "no-such-task: no such file" in host.take_result("missing").reason.lower()
