@@ -8,8 +8,9 @@ TOPICS: Final = {
     "Members and gossip": """
         model.core_config:CoreConfig.node_limit model.core_config:CoreConfig.gossip_budget""",
     "Handlers": """
-        config.handlers:HANDLERS_LIMIT events.handlers.lanes:SLOTS events.handlers.lanes:QUEUED_BYTES_LIMIT
-        events.handlers.dispatcher:INPUT_LIMIT""",
+        config.handlers:HANDLERS_LIMIT events.handlers.lanes:SLOTS model.run_policy:QUEUE_LIMIT
+        events.handlers.lanes:QUEUED_BYTES_LIMIT events.handlers.dispatcher:INPUT_LIMIT
+        model.core_config:CoreConfig.event_buffer""",
     "Services": """
         model.services.records:INSTANCES_LIMIT model.services.records:RECORD_LIMIT
         services.detector.exchange:RECORDS_LIMIT model.services.registry_rules:CHECKS_LIMIT""",

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from serfmp.model.events import Event, HandlersChanged
+from serfmp.model.events import Event, WorkerNotice
 from serfmp.model.members import Lifecycle, Member
 from serfmp.model.questions import Question
 from serfmp.model.requests import Plain, RequestId
@@ -81,7 +81,7 @@ class Resolve(msgspec.Struct, frozen=True):
 class Publish(msgspec.Struct, frozen=True):
     """Deliver an event at most once to each subscribed handler and RPC client. A full queue may drop it."""
 
-    event: Event | HandlersChanged
+    event: Event | WorkerNotice
 
 
 class MemberChanged(msgspec.Struct, frozen=True):

@@ -51,7 +51,7 @@ import zmq
 
 from serfmp.bound import Bound
 from serfmp.detector.guarded_request import pass_request
-from serfmp.model.events import Event, HandlersChanged, MembersChanged, QueryReceived
+from serfmp.model.events import Event, HandlersChanged, MembersChanged, QueryReceived, WorkerNotice
 from serfmp.model.owned_tags import ORCHESTRATION_QUERIES
 from serfmp.pace import Pace
 from serfmp.process import frame_codec, frames
@@ -421,13 +421,13 @@ class Hub:
                     consumer.after_events.append(frames.AnswerFrame(number, None, error))
 
 
-def is_wanted(event: Event | HandlersChanged, patterns: frozenset[str], is_orchestrated: bool = False) -> bool:
+def is_wanted(event: Event | WorkerNotice, patterns: frozenset[str], is_orchestrated: bool = False) -> bool:
     """Return whether an event matches any pattern, such as `*`, `member-join` or `user:deploy`.
 
-    `HandlersChanged` matches only `handlers`. With `is_orchestrated`, internal `_serfmp_` queries match only by exact
+    A `WorkerNotice` matches only `handlers`. With `is_orchestrated`, internal `_serfmp_` queries match only by exact
     name.
     """
-    if isinstance(event, HandlersChanged):
+    if isinstance(event, WorkerNotice):
         return "handlers" in patterns
     if is_orchestrated and isinstance(event, QueryReceived) and event.name.startswith(ORCHESTRATION_QUERIES):
         return f"query:{event.name}" in patterns

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from serfmp.model.events import Event, HandlersChanged
+from serfmp.model.events import Event, WorkerNotice
 from serfmp.model.members import Member
 from serfmp.model.questions import Body
 from serfmp.model.requests import Request
@@ -15,7 +15,7 @@ from serfmp.model.requests import Request
 class _Envelope(msgspec.Struct, array_like=True):
     """A wrapper that speeds up decoding: `msgspec.convert` caches type information only for structs."""
 
-    value: Member | Event | HandlersChanged | Request
+    value: Member | Event | WorkerNotice | Request
 
 
 def to_plain(value: msgspec.Struct) -> list[Any]:

@@ -119,7 +119,7 @@ class HandlerCommands:
             failures=list(history.failures.values()),
             failed_in_a_row=history.failed_in_a_row,
             unapplied=[event for part in self._parts.values() for event in part.list_unapplied(row.id)],
-            drops=history.drops,
+            drops=self._dispatcher.drops.get(row.id),
             last_event=last_event.sequence if last_event else None,
             renders=bool(spec.template),
         )
@@ -144,7 +144,7 @@ class HandlerCommands:
         return counts
 
     def _clear(self, question: ClearHandler) -> int:
-        return self._dispatcher.histories.clear(question.identity)
+        return self._dispatcher.clear_handler(question.identity)
 
     def _run_again(self, question: RunHandler) -> StartedRun | None:
         spec = next((spec for spec in self._ledger.handlers if spec.identity == question.identity), None)

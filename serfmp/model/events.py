@@ -142,3 +142,17 @@ class HandlersChanged(msgspec.Struct, frozen=True, array_like=True, tag="handler
 
     sequence: int
     handlers: Mapping[str, Sequence[Body]]
+
+
+class EventsMissed(msgspec.Struct, frozen=True, array_like=True, tag="events-missed"):
+    """Reports the user events that were sent while the agent was down, and that it will not deliver."""
+
+    sequence: int
+    named: Sequence[tuple[str, int]]
+    """The number of events with each name."""
+    unnamed: int
+    """The number of events that no peer could name."""
+
+
+WorkerNotice = HandlersChanged | EventsMissed
+"""What only workers get, in order with the events."""

@@ -90,10 +90,11 @@ def _set_aside(path: str, directory: files.Directory, name: str) -> None:
         raise UserError(f"{path} is corrupt and could not be renamed: {system_error_text(error)}") from None
 
 
-def write_state(path: str, version: int, content: bytes | None) -> None:
+def write_state(path: str, version: int, content: bytes | None, *, even_if_full: bool = False) -> None:
     """Replace and sync a file, or remove it if `content` is None.
 
-    A write recreates a missing directory. Raise `UserError` on failure.
+    A write recreates a missing directory. With `even_if_full`, a full disk makes it overwrite the file in place.
+    Raise `UserError` on failure.
     """
     try:
         if content is None:
@@ -105,7 +106,7 @@ def write_state(path: str, version: int, content: bytes | None) -> None:
         data = b"serfmp-state %08x %b" % (zlib.crc32(checked), checked)
         if len(data) > SIZE_LIMIT:
             raise UserError(f"cannot write {path}: {len(data)} bytes exceeds the maximum of {SIZE_LIMIT}")
-        exchange_file(path, data, make_mode=DIRECTORY_MODE)
+        exchange_file(path, data, make_mode=DIRECTORY_MODE, even_if_full=even_if_full)
     except OSError as error:
         raise UserError(f"cannot write {path}: {system_error_text(error)}") from None
 

@@ -4,8 +4,8 @@ The state can contain tens of thousands of members, so it is read in slices of `
 so declared list lengths never drive allocation. Unexpected lists are not decoded, because they can expand seventyfold
 in memory. Empty slots of the event buffer are neither written nor returned.
 
-Serf lacks the fields `FailedMembers`, `Seeds`, `Age`, `KnownEvents` and `LacksEvents`, and ignores them. They are
-written only if they are set.
+Serf lacks the fields `FailedMembers`, `Seeds`, `Age`, `KnownEvents`, `LacksEvents`, `WantedEvents` and `EventNames`,
+and ignores them. They are written only if they are set.
 """
 
 from __future__ import annotations
@@ -91,6 +91,14 @@ class KnownEvents(msgspec.Struct, frozen=True):
     """The Lamport time and the 32-bit checksum of each event."""
 
 
+class EventRange(NamedTuple):
+    """Asks a peer for its user events from Lamport time `first` up to, but not including, `end`."""
+
+    first: int
+    end: int
+    names_only: bool
+
+
 class PushPullState(msgspec.Struct, frozen=True):
     """Serf's push/pull state: Lamport clocks, each member's status time, the members that left, and recent events."""
 
@@ -105,20 +113,16 @@ class PushPullState(msgspec.Struct, frozen=True):
     known_events: KnownEvents | None = None
     lacks_events: bool | None = None
     """Whether the sender needs the receiver's user events; None if it has not compared them."""
+    wanted_events: EventRange | None = None
+    event_names: tuple[EventSlot, ...] = ()
+    """Events without their payloads, in answer to `EventRange.names_only`. They must not be delivered."""
 
 
 def encode_push_pull_state(state: PushPullState) -> bytes:
     """Encode the state with its type byte."""
     body: dict[bytes, object] = {
         b"EventLTime": state.event_ltime,
-        b"Events": [
-            {
-                **({b"Age": slot.age} if slot.age else {}),
-                b"Events": [{b"Name": name, b"Payload": payload or None} for name, payload in slot.events],
-                b"LTime": slot.ltime,
-            }
-            for slot in state.events
-        ],
+        b"Events": list(map(_encode_slot, state.events)),
         b"LTime": state.ltime,
         b"LeftMembers": state.left_members,
         b"QueryLTime": state.query_ltime,
@@ -135,8 +139,20 @@ def encode_push_pull_state(state: PushPullState) -> bytes:
         body[b"KnownEvents"] = {b"Hashes": hashes, b"Offered": known.first_offered, b"Wanted": known.first_wanted}
     if state.lacks_events is not None:
         body[b"LacksEvents"] = state.lacks_events
+    if (wanted := state.wanted_events) is not None:
+        body[b"WantedEvents"] = {b"End": wanted.end, b"First": wanted.first, b"NamesOnly": wanted.names_only}
+    if state.event_names:
+        body[b"EventNames"] = list(map(_encode_slot, state.event_names))
     data: bytes = new_packer().pack(body)  # a new one, because a packer keeps a buffer for its largest value
     return b"\x02" + data
+
+
+def _encode_slot(slot: EventSlot) -> dict[bytes, object]:
+    return {
+        **({b"Age": slot.age} if slot.age else {}),
+        b"Events": [{b"Name": name, b"Payload": payload or None} for name, payload in slot.events],
+        b"LTime": slot.ltime,
+    }
 
 
 def read_push_pull_state(data: bytes | memoryview) -> Generator[int, None, PushPullState]:
@@ -157,16 +173,8 @@ def read_push_pull_state(data: bytes | memoryview) -> Generator[int, None, PushP
     for names in _slices(fields.get(b"LeftMembers"), MAX_MEMBERS):
         left_members += [name for name in map(text, names) if len(name) <= NAME_MAX]
         yield len(names)
-    slots: list[EventSlot] = []
-    count = 0
-    for slot in map(_fields, _elements(fields.get(b"Events"), MAX_SLOTS)):
-        events = tuple(map(_read_event, _elements(slot.get(b"Events"), MAX_EVENTS)))
-        count += len(events)
-        if count > MAX_EVENTS:
-            raise WireError(f"a push/pull contains more than {MAX_EVENTS} events")
-        if slot:
-            slots.append(EventSlot(_read_time(slot.get(b"LTime")), events, _read_time(slot.get(b"Age"))))
-        yield 1 + len(events)
+    recent = yield from _read_slots(fields.get(b"Events"))
+    named = yield from _read_slots(fields.get(b"EventNames"))
     failed: list[FailedMember] = []
     for entry in _elements(fields.get(b"FailedMembers"), FAILED_LIMIT):
         with suppress(WireError):  # the other members can still be used
@@ -176,10 +184,31 @@ def read_push_pull_state(data: bytes | memoryview) -> Generator[int, None, PushP
     ltime, event_ltime, query_ltime = map(_read_time, map(fields.get, (b"LTime", b"EventLTime", b"QueryLTime")))
     known = _read_known_events(fields[b"KnownEvents"], event_ltime) if b"KnownEvents" in fields else None
     lacks = read_value(fields[b"LacksEvents"][:1]) is not False if b"LacksEvents" in fields else None
-    left, recent = tuple(left_members), tuple(slots)
+    wanted = _read_range(fields[b"WantedEvents"]) if b"WantedEvents" in fields else None
+    left = tuple(left_members)
     return PushPullState(
-        ltime, status_ltimes, left, event_ltime, recent, query_ltime, tuple(failed), seeds, known, lacks
+        ltime, status_ltimes, left, event_ltime, recent, query_ltime, tuple(failed), seeds, known, lacks, wanted, named
     )
+
+
+def _read_slots(data: memoryview | None) -> Generator[int, None, tuple[EventSlot, ...]]:
+    slots: list[EventSlot] = []
+    count = 0
+    for slot in map(_fields, _elements(data, MAX_SLOTS)):
+        events = tuple(map(_read_event, _elements(slot.get(b"Events"), MAX_EVENTS)))
+        count += len(events)
+        if count > MAX_EVENTS:
+            raise WireError(f"a push/pull contains more than {MAX_EVENTS} events")
+        if slot:
+            slots.append(EventSlot(_read_time(slot.get(b"LTime")), events, _read_time(slot.get(b"Age"))))
+        yield 1 + len(events)
+    return tuple(slots)
+
+
+def _read_range(data: memoryview) -> EventRange:
+    fields = _fields(data)
+    names_only = b"NamesOnly" in fields and read_value(fields[b"NamesOnly"][:1]) is True
+    return EventRange(_read_time(fields.get(b"First")), _read_time(fields.get(b"End")), names_only)
 
 
 def _fields(data: memoryview) -> dict[bytes, memoryview]:

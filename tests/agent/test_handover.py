@@ -13,11 +13,12 @@ from serfmp.agent.handover import AGE_LIMIT, RUNS_SIZE_LIMIT, Handover, WorkerMe
 from serfmp.config.handlers import parse_handlers
 from serfmp.config.settings import AgentConfig
 from serfmp.detector import plain
-from serfmp.detector.journal import RESUMED, KnownEvent, Resumed, SerfMember, Stragglers
+from serfmp.detector.journal import RESUMED, KnownEvent, Resumed, SerfMember
+from serfmp.events.handlers.drops import DROPPING_FOR, DropCause, DropRecords, Loss
 from serfmp.events.handlers.history import Legacy
 from serfmp.events.handlers.invocation import create_cause
 from serfmp.events.handlers.state import FAILING_FOR, Failure
-from serfmp.model.events import UserEventReceived
+from serfmp.model.events import EventsMissed, UserEventReceived
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.process import table
 from tests.events.pool_rig import create_event
@@ -27,7 +28,6 @@ from tests.manual.pages import ROOT
 STOPPED_AT = 1_800_000_000.0
 HANDLER = {"name": "deploy", "run": "./deploy --token=secret"}
 LAST_EVENT = KnownEvent(6, "deploy", b"v3", coalesce=False, own=False, time=START)
-STRAGGLERS = Stragglers(5, [LAST_EVENT.digest])
 
 
 class Agent:
@@ -78,6 +78,11 @@ class Agent:
         return {one.event: one.reason for _, one in Legacy.load(self.worker.open()).failures}
 
     @property
+    def drops(self):
+        """The number of drops for each cause, by handler."""
+        return {name: one.counts for name, one in DropRecords(self.worker.open()).by_handler.items()}
+
+    @property
     def resumed(self):
         found = dict(table.Table(self.journal).items()).get(RESUMED, {})
         return msgspec.convert(found, Resumed, builtin_types=(bytes,))
@@ -114,7 +119,7 @@ def test_only_runs_for_user_events_that_have_not_begun_are_resumed(start):
     old.stop()
     new = start()
     assert new.runs == ["user:a", "user:b", "user:late"]
-    assert new.failures == {"user:begun": "interrupted, because its worker died"}
+    assert new.drops == {"deploy": {DropCause.INTERRUPTED: 1}}
 
 
 def test_a_retry_keeps_its_attempt_and_the_rest_of_its_pause(start):
@@ -151,16 +156,47 @@ def test_an_idle_lone_agent_writes_nothing(start, tmp_path):
 
 @pytest.mark.usefixtures("stopped")
 @pytest.mark.parametrize(
-    ("options", "reason"),
-    [
-        ({"boot": "second"}, "the host was rebooted"),
-        ({"down": AGE_LIMIT + 1}, "the agent was down for more than 15 minutes"),
-    ],
+    ("options", "cause", "word"),
+    [({"boot": "second"}, DropCause.REBOOT, "reboot"), ({"down": AGE_LIMIT + 1}, DropCause.LONG_STOP, "15 minutes")],
 )
-def test_obsolete_runs_become_failures(start, options, reason):
+def test_obsolete_runs_are_dropped(start, options, cause, word):
     new = start(**options)
-    assert (new.runs, new.failures) == ([], dict.fromkeys(("user:a", "user:b"), f"not run, because {reason}"))
-    assert new.lines == [f"WARN Discarding 2 handler runs, because {reason}"]
+    assert (new.runs, new.failures, new.drops) == ([], {}, {"deploy": {cause: 2}})
+    (line,) = new.lines
+    assert word in line
+    assert "2 events (user:a, user:b)" in line
+
+
+@pytest.mark.usefixtures("stopped")
+def test_the_runs_that_an_agent_has_just_resumed_are_dropped_if_it_is_killed(start):
+    assert start().runs == ["user:a", "user:b"]
+    for _ in range(2):
+        assert start().drops == {"deploy": {DropCause.KILL: 2}}
+
+
+@pytest.mark.parametrize(("down", "number"), [(DROPPING_FOR - 1, 1807), (-1e6, 1807), (DROPPING_FOR, 0)])
+def test_recent_drops_survive_a_restart(start, down, number):
+    old = start()
+    DropRecords(old.worker.open()).add("deploy", Loss(DropCause.FULL_QUEUE, 1807), START)
+    old.stop()
+    ledger = start(down=down).worker.open()
+    drops = DropRecords(ledger).get("deploy")
+    assert drops.number == Legacy.load(ledger).dropped.get("deploy", 0) == number
+    assert drops.expires_at <= START + DROPPING_FOR
+
+
+def test_a_report_of_missed_events_that_came_too_late_for_the_worker_is_counted(start):
+    old = start([HANDLER | {"on": ["user:a"]}])
+    notice = EventsMissed(1, [("a", 2), ("b", 4)], 1)
+    table.Table(old.journal).write([(("event", 1), plain.to_plain(notice))])
+    old.stop()
+    assert start().drops == {"deploy": {DropCause.MISSED: 2, DropCause.MISSED_UNNAMED: 1}}
+
+
+@pytest.mark.usefixtures("stopped")
+def test_runs_without_a_successor_are_drops_of_the_new_handlers_that_take_them(start):
+    new = start([{"name": name, "run": "./x", "on": [f"user:{name}"]} for name in "abc"])
+    assert (new.runs, new.drops) == ([], {"a": {DropCause.EDIT: 1}, "b": {DropCause.EDIT: 1}})
 
 
 @pytest.mark.usefixtures("stopped")
@@ -179,13 +215,13 @@ def test_nothing_passes_to_a_clone_or_beyond_another_user_of_the_snapshot(start,
         os.utime(tmp_path / "snapshot", (1, 1))
     new = start(node="clone" if is_clone else "own")
     assert (new.runs, new.failures, new.resumed) == ([], {}, Resumed())
-    assert new.lines == ["WARN Discarding 2 handler runs that belong to another node or snapshot"]
+    assert new.drops == ({} if is_clone else {"deploy": {DropCause.OTHER_AGENT: 2}})
 
 
 @pytest.mark.usefixtures("stopped")
 def test_runs_that_no_handler_takes_are_logged(start):
     new = start([HANDLER | {"on": ["user:b"]}])
-    assert new.runs == ["user:b"]
+    assert (new.runs, new.drops) == (["user:b"], {})
     assert new.lines[0] == "WARN Discarding 1 handler run of 'deploy' that no configured handler takes"
 
 
@@ -194,17 +230,24 @@ def test_a_damaged_file_resumes_nothing(start, tmp_path):
     path = tmp_path / "snapshot.handover"
     path.write_bytes(path.read_bytes()[:-1])
     new = start()
-    assert (new.runs, path.exists()) == ([], False)
+    assert (new.runs, path.exists(), new.drops) == ([], False, {"deploy": {DropCause.NOT_READ: 2}})
     assert new.lines[0].startswith("ERR Cannot resume the handler runs of the previous agent")
 
 
-def test_the_oldest_runs_of_an_oversized_queue_become_failures(start):
+@pytest.mark.usefixtures("stopped")
+def test_runs_that_an_agent_of_another_version_has_taken_are_no_drops(start, tmp_path):
+    (tmp_path / "snapshot.handover").unlink()
+    os.utime(tmp_path / "snapshot", (1, 1))
+    assert start().drops == {}
+
+
+def test_the_oldest_runs_of_an_oversized_queue_are_dropped(start):
     old, payload = start(), bytes(RUNS_SIZE_LIMIT // 3)
     old.queue(*(UserEventReceived(number, number + 1, f"e{number}", payload, False) for number in range(3)))
     old.stop()
     new = start()
     assert new.runs == ["user:e1", "user:e2"]
-    assert new.failures == {"user:e0": "not run, because the queue was too large to save"}
+    assert new.drops == {"deploy": {DropCause.TOO_MANY: 1}}
 
 
 @pytest.mark.parametrize(("path", "cause"), [("", "neither a snapshot nor"), ("snapshot/below", "cannot write")])
@@ -249,12 +292,35 @@ def test_a_manual_run_whose_command_has_failed_is_not_resumed(start):
     assert start().runs == ["user:a"]
 
 
-def test_the_next_agent_may_accept_the_lamport_times_of_the_last_seconds(start):
+@pytest.mark.parametrize(("boot", "first", "ages"), [("first", 5, [10]), ("second", 0, [])])
+def test_the_next_agent_of_this_boot_gets_the_events_of_the_last_seconds(start, tmp_path, boot, first, ages):
     old = start()
     old.join()
-    old.receive(replace(LAST_EVENT, ltime=4, time=START - 60), LAST_EVENT)
+    old.receive(replace(LAST_EVENT, ltime=4, payload=b"settled", time=START - 60), LAST_EVENT)
     old.stop()
-    assert start().resumed.stragglers == STRAGGLERS
+    assert b"settled" not in (tmp_path / "snapshot.handover").read_bytes()
+    resumed = start(down=10, boot=boot).resumed
+    assert resumed.first_wanted == first
+    assert resumed.recent == [replace(LAST_EVENT, time=START - age) for age in ages]
+
+
+def test_an_agent_without_peers_saves_no_payload_of_a_handled_event(start, tmp_path):
+    old = start()
+    old.receive(LAST_EVENT)
+    old.stop()
+    assert not (tmp_path / "snapshot.handover").exists()
+
+
+@pytest.mark.usefixtures("stopped")
+@pytest.mark.parametrize(("boot", "held", "drops"), [("first", 1, {}), ("second", 0, {DropCause.REBOOT: 3})])
+def test_a_stop_during_the_catch_up_keeps_the_old_clock_and_the_own_events(start, boot, held, drops):
+    old, own = start(), replace(LAST_EVENT, ltime=90, own=True)
+    rows = [(("pending_event", place), astuple(one)) for place, one in enumerate([replace(own, own=False), own])]
+    table.Table(old.journal).write([("has_met_peer", True), ("clocks", (1, 99, 1)), ("is_holding", True), *rows])
+    old.stop()
+    new = start(boot=boot)
+    assert new.resumed.event_time <= 7
+    assert (new.resumed.held, new.drops.get("deploy", {})) == ([own] * held, drops)
 
 
 def test_a_member_whose_leave_was_not_handled_is_saved_as_alive(start):
@@ -276,6 +342,7 @@ def test_the_recorded_files_of_format_1_are_read(tmp_path):
         assert runs == [("deploy", b"v2", 1), ("deploy", b"v3", 0)]
         assert agent.failures == {"user:deploy": "exit status 1"}
         assert Legacy.load(ledger).stopped_jobs == {"deploy": "value-0123456789ab"}
-        assert agent.resumed == Resumed(7, True, [SerfMember("peer", bytes([127, 0, 0, 2]), 7946)], STRAGGLERS)
+        members = [SerfMember("peer", bytes([127, 0, 0, 2]), 7946)]
+        assert agent.resumed == Resumed(7, True, members, True, first_wanted=5, handled=[LAST_EVENT.digest])
     with closing(Agent(shutil.copytree(ROOT / "tests/data/handover-1/killed", tmp_path / "killed"))) as agent:
-        assert [*agent.failures] == ["user:deploy"]
+        assert agent.drops == {"deploy": {DropCause.KILL: 1}}

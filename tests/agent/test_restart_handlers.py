@@ -6,11 +6,13 @@ import signal
 import pytest
 
 from serfmp.client import Client
+from serfmp.events.handlers.backlog_marks import read_marks
 from tests.agent.test_values import start as start_with_values
 from tests.agent.test_values import write
 from tests.events.stage import process_is_there
 from tests.harness import eventually
 from tests.harness.commands import run_command
+from tests.harness.disks import small_disk
 from tests.harness.rollouts import Fleet, finish
 
 pytestmark = pytest.mark.integration
@@ -22,15 +24,15 @@ UNIT = {"SERFMP_RESTART_ON_SIGTERM": "1"}
 class Host:
     """Starts agents with one name, address and snapshot. Their handler for `user:deploy` waits while `hold` exists."""
 
-    def __init__(self, launch, directory):
-        self._launch, self._directory, self._addresses = launch, directory, {}
+    def __init__(self, launch, directory, state=None):
+        self._launch, self._directory, self._addresses, self._state = launch, directory, {}, state or directory
         self.hold = directory / "hold"
         self.hold.touch()
         wait = "while [ -e hold ]; do sleep 0.05; done"
         self.deploy = f"user:deploy=cd {directory}; v=$(cat); echo $v >> began; {wait}; echo $v >> done"
 
     def start(self, *handlers, extra=(), **options):
-        extra = [f"-snapshot={self._directory}/snapshot", *extra]
+        extra = [f"-snapshot={self._state}/snapshot", *extra]
         agent = self._launch.serfmp("a", handlers=[self.deploy, *handlers], extra=extra, **self._addresses, **options)
         self._addresses = {"bind": agent.bind, "rpc": agent.options.rpc}
         return agent
@@ -151,25 +153,76 @@ def test_handlers_learn_who_left_while_their_agent_was_down(launch, host, tmp_pa
     host.wait_for("left", "leaver")
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(("is_finished", "state"), [(False, "failing"), (True, "ok")])
-def test_a_handler_is_failing_after_a_kill_if_it_had_a_backlog(host, tmp_path, is_finished, state):
-    def is_marked():
-        return any(not path.suffix for path in tmp_path.glob("snapshot.backlog/handler-*"))
+def kill(agent):
+    children = [pid for pids in agent.pids_by_role().values() for pid in pids]
+    stop(agent, signal.SIGKILL)
+    eventually(lambda: not any(map(process_is_there, children)), DEADLINE_S, "all processes have exited")
 
+
+def wait_for_mark(directory, runs):
+    def count_runs():
+        return [mark.runs for mark in read_marks(f"{directory}/snapshot")]
+
+    eventually(lambda: count_runs() == [runs], DEADLINE_S, f"the mark has {runs} runs")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("is_finished", "state", "dropped"), [(False, "dropping", 2), (True, "ok", 0)])
+def test_a_kill_drops_the_backlog_and_neither_a_success_nor_a_second_kill_hides_that(
+    host, tmp_path, is_finished, state, dropped
+):
     old = host.start()
     old.event("deploy", b"v1")
     old.event("deploy", b"v2")
-    eventually(is_marked, DEADLINE_S, "the backlog is marked")
+    wait_for_mark(tmp_path, 2)
     if is_finished:
         host.hold.unlink()
-        eventually(lambda: not is_marked(), DEADLINE_S, "the mark is removed")
-    children = [pid for pids in old.pids_by_role().values() for pid in pids]
-    stop(old, signal.SIGKILL)
-    eventually(lambda: not any(map(process_is_there, children)), DEADLINE_S, "all processes have exited")
+        wait_for_mark(tmp_path, 0)
+    kill(old)
+    kill(host.start())
+    host.hold.unlink(missing_ok=True)
     new = host.start()
-    assert read_first_handler(new).state == state
-    assert not (tmp_path / "snapshot.backlog").exists()
+    new.event("deploy", b"v3")
+    eventually(lambda: read_first_handler(new).ended, DEADLINE_S, "v3 has succeeded")
+    handler = read_first_handler(new)
+    assert (handler.state, handler.dropped) == (state, dropped)
+    report = run_command(new, "doctor").stdout
+    assert ("a kill" in report, "'queue'" in report) == (not is_finished, False)
+
+
+@pytest.mark.root
+def test_a_restart_on_a_full_disk_counts_the_queue_as_dropped(launch, tmp_path):
+    with small_disk() as disk:
+        host = Host(launch, tmp_path, disk.path)
+        old = host.start(extra=["-script-grace=0s"])
+        wait_for_mark(disk.path, 0)
+        disk.fill()
+        for version in b"v1", b"v2", b"v3":
+            old.event("deploy", version)
+        host.wait_for("began", "v1")
+        stop(old)
+        new = host.start()
+        handler = read_first_handler(new)
+        stop(new)
+    assert (handler.state, handler.dropped) == ("dropping", 2)
+    assert "the disk was full" in handler.reason
+
+
+def test_only_the_handlers_of_events_that_a_killed_agent_missed_are_dropping(launch, host, tmp_path):
+    peer = launch.serfmp("peer")
+    old = host.start("user:other=true", join=[peer])
+    peer.wait_statuses({"a": "alive", "peer": "alive"}, DEADLINE_S)
+    eventually(lambda: len(read_marks(f"{tmp_path}/snapshot")) == 2, DEADLINE_S, "both handlers have a mark")
+    eventually(lambda: "alive: peer" in (tmp_path / "snapshot").read_text(), DEADLINE_S, "the snapshot has the peer")
+    kill(old)
+    peer.event("deploy", b"missed")
+    peer.wait_statuses({"a": "failed", "peer": "alive"}, DEADLINE_S)
+    new = host.start("user:other=true", join=[peer])
+    with Client(str(new.options.rpc)) as client:
+        # If the rejoin is faster than the join, the event runs.
+        eventually(lambda: host.read("began") or client.handlers()[0].dropped, DEADLINE_S, "it runs or is dropped")
+        assert [one.dropped for one in client.handlers()] == [1 - len(host.read("began")), 0]
+    host.hold.unlink()
 
 
 def test_an_agent_that_only_waits_for_its_handlers_refuses_their_calls_instead_of_hanging(host, tmp_path):

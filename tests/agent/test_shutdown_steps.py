@@ -43,7 +43,7 @@ class Agent(VirtualTime, LogHub):
     def __init__(self):
         VirtualTime.__init__(self)
         LogHub.__init__(self)
-        self.steps, self.answers = [], True
+        self.steps, self.answers, self.is_disk_slow = [], True, False
         self.children = {role: ScriptedProcess(role, self) for role in ROLES}
         self.shutdown = Shutdown(self.loop, list(self.children.values()), self, self._ask, self._hand_over)
 
@@ -52,7 +52,8 @@ class Agent(VirtualTime, LogHub):
         if self.answers:
             self.loop.call_soon(lambda: on_answer(None, ""))
 
-    def _hand_over(self):
+    def _hand_over(self, spare_time):
+        self.now += spare_time + 3 if self.is_disk_slow else 0
         self.steps.append("handover")
 
     def end(self):
@@ -113,6 +114,11 @@ def test_a_process_that_hangs_is_killed_at_its_deadline(agent, role, seconds, is
     hung.delay, hung.is_killable = None, is_killable
     assert agent.stop() == (seconds if is_killable else seconds + 1)
     assert f"{hung.name} did not stop within {seconds:.0f} s and was killed" in agent.warnings
+
+
+def test_the_handover_may_use_the_time_that_earlier_steps_have_left_and_the_logger_survives_it(agent):
+    agent.is_disk_slow, agent.children["worker"].delay, agent.children["logger"].delay = True, 5, 0.5
+    assert (agent.stop(), agent.warnings) == (SCRIPT_GRACE + 17 + 3 + 0.5, [])
 
 
 def test_a_detector_that_does_not_answer_delays_the_stop_by_four_seconds(agent):

@@ -14,8 +14,8 @@ def host():
 
 
 @pytest.fixture
-def rig(host):
-    with closing(PoolRig(host)) as rig:
+def rig(host, tmp_path):
+    with closing(PoolRig(host, str(tmp_path))) as rig:
         yield rig
 
 
@@ -67,7 +67,7 @@ def test_a_restart_does_not_wait_for_a_run_that_is_a_minute_old(rig):
 # --- the next agent ---------------------------------------------------------------------------------------------------
 
 
-def test_resumed_runs_wait_for_the_join_even_if_the_worker_crashes(rig, host, tmp_path):
+def test_resumed_runs_wait_for_the_join_even_if_the_worker_crashes(rig, host):
     rig.configure({})
     rig.wind_down()
     rig.fire("user:saved")
@@ -80,7 +80,7 @@ def test_resumed_runs_wait_for_the_join_even_if_the_worker_crashes(rig, host, tm
         return channel
 
     rig.connect = connect_slowly
-    rig.start_agent(tmp_path, [{"name": "h", "run": "./h"}])
+    rig.start_agent([{"name": "h", "run": "./h"}])
     rig.advance(4)
     rig.start()
     rig.advance(4)
@@ -89,12 +89,12 @@ def test_resumed_runs_wait_for_the_join_even_if_the_worker_crashes(rig, host, tm
     assert host.started == ["saved"]
 
 
-def test_a_stopped_run_is_not_retried_and_keeps_its_handler_failing(rig, host, tmp_path):
+def test_a_stopped_run_is_not_retried_and_keeps_its_handler_failing(rig, host):
     rig.configure({"retries": 3})
     rig.fire("user:reboot")
     rig.loop.call_later(1, host.runs[0].exit)  # its trap reports success
     rig.stop_agent()
-    rig.start_agent(tmp_path, [{"name": "h", "run": "./h", "retries": 3}])
+    rig.start_agent([{"name": "h", "run": "./h", "retries": 3}])
     rig.advance(60)
     (row,) = rig.send(ShowHandlers())
     assert (host.started, row.state, row.reason) == (["reboot"], "failing", "user:reboot: stopped at agent shutdown")
@@ -142,14 +142,14 @@ def test_an_added_handler_does_not_wait_for_another_with_the_same_filter(rig, ho
     assert host.started == ["1", "2"]
 
 
-def test_a_restart_gives_the_runs_of_all_versions_to_the_latest(rig, host, tmp_path):
+def test_a_restart_gives_the_runs_of_all_versions_to_the_latest(rig, host):
     reload(rig, "user=./first")
     rig.wind_down()
     rig.fire("user:1")
     reload(rig, "user=./second")
     rig.fire("user:2")
     rig.stop_agent()
-    rig.start_agent(tmp_path, ["user=./third"])
+    rig.start_agent(["user=./third"])
     rig.advance()
     finish_one_by_one(rig, host)
     assert host.started == ["1", "2"]

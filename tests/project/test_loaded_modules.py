@@ -148,5 +148,5 @@ def test_an_agent_without_handlers_imports_nothing_to_run_them_or_hand_them_over
     )
     assert run_command(agent, "reload").returncode == 0
     for role, modules in leave_and_read_modules(agent, noted).items():
-        unused = r"handover|stragglers|succession|backlog|^serfmp\.(events|system\.scripts)"
+        unused = r"handover|serf\.catch_up|succession|backlog|^serfmp\.(events|system\.scripts)"
         assert not [name for name in modules if re.search(unused, name)], role

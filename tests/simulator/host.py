@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable
+from copy import deepcopy
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -35,9 +36,10 @@ from serfmp.detector.effects import (
     StoreState,
 )
 from serfmp.detector.journal import Changes, Recovered, Resumed
+from serfmp.detector.snapshot import snapshot_lines
 from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS, CoreConfig
-from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged, UserEventReceived
+from serfmp.model.events import Event, EventKind, EventsMissed, MembersChanged, UserEventReceived, WorkerNotice
 from serfmp.model.members import Lifecycle, MemberStatus
 from serfmp.wire.address import to_text
 from serfmp.wire.snapshot import SnapshotState
@@ -98,6 +100,8 @@ class SimulatedHost:
         """
         self.snapshot: SnapshotState | None = None
         """The snapshot with which the next agent starts."""
+        self.writes_snapshot = False
+        """Whether the agent keeps `snapshot` up to date."""
         self.resumed: Resumed | None = None
         """What the next agent takes over from one that stopped in order."""
         self.source = ""
@@ -121,6 +125,7 @@ class SimulatedHost:
         self.events: dict[str, list[Event]] = {name: [] for name in CONSUMERS}
         self.delivered = dict.fromkeys(CONSUMERS, 0)
         """Sequence number of the last event delivered to each consumer."""
+        self.missed: list[EventsMissed] = []
         self.lifecycles: list[Lifecycle] = []
         self.stop()
 
@@ -143,7 +148,7 @@ class SimulatedHost:
         self._connect_after(START)
         for consumer in CONSUMERS:
             for event in self.core.outbox(self.delivered[consumer]):
-                if not isinstance(event, HandlersChanged):
+                if not isinstance(event, WorkerNotice):
                     self._deliver(consumer, event)
         self.end_iteration()
 
@@ -154,7 +159,7 @@ class SimulatedHost:
             self.now,
             self.generation,
             Recovered.read(self.saved.items()) if self.saved else None,
-            None if self.saved else self.snapshot,
+            None if self.saved else deepcopy(self.snapshot),
             wall_clock=lambda: self.now + self.clock_offset,
             files=None if self.saved else self.files,
             parts=self.cluster.find_parts(self.config),
@@ -374,6 +379,9 @@ class SimulatedHost:
             if not changes and not effects:
                 break
             apply_changes(self.saved, changes)
+            if self.writes_snapshot and self.snapshot is not None:
+                for line in snapshot_lines(changes):
+                    self.snapshot.apply(line, self.config.rejoins)
             self.cluster.state_saved(self, changes)
             if self.crash_after_batches is not None:
                 self.crash_after_batches -= 1
@@ -388,7 +396,9 @@ class SimulatedHost:
 
     def _carry_out(self, effect: Effect) -> None:
         match effect:
-            case Publish(event) if not isinstance(event, HandlersChanged):
+            case Publish(EventsMissed() as notice):
+                self.missed.append(notice)
+            case Publish(event) if not isinstance(event, WorkerNotice):
                 for consumer in CONSUMERS:
                     self._deliver(consumer, event)
             case Answer(request):

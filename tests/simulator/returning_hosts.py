@@ -20,8 +20,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from serfmp.agent.handover_events import restore_position, save_position
+from serfmp.agent.handover_file import HandoverFile
 from serfmp.detector.journal import Recovered, Resumed
-from serfmp.detector.serf.stragglers import find_stragglers
 from serfmp.model.requests import JoinRequest
 from serfmp.wire.address import join_host_port, to_text
 from serfmp.wire.snapshot import SnapshotState
@@ -39,8 +40,8 @@ WATCHED: Final = 65.0
 COUNTS: Final = {
     "missed": "events that were sent since a returning host stopped",
     "skipped": "missed events that never ran",
-    "silent": "hosts that skipped an event without a warning",
-    "false alarms": "hosts that warned, but skipped nothing",
+    "silent": "skipped events that were not counted as dropped",
+    "false alarms": "events that were counted as dropped, but ran",
     "repeated": "events that ran twice",
     "reordered": "events that ran after a newer one",
     "old": "past events that ran on a new, cloned or moved host",
@@ -69,10 +70,11 @@ def take_snapshot(host: SimulatedHost) -> SnapshotState:
     return SnapshotState(alive, clock - 1, event_clock - 1, query_clock - 1)
 
 
-def take_handover(host: SimulatedHost) -> Resumed:
+def take_handover(host: SimulatedHost, taken_over: Resumed | None = None) -> Resumed:
     """Return what a running agent would leave for the next detector, if it stopped now and started again soon."""
-    journal = Recovered.read(host.saved.items())
-    return Resumed(journal.clocks[1], is_recent=True, stragglers=find_stragglers(journal, host.now))
+    content = HandoverFile(host.name, 0.0, "boot")
+    save_position(content, Recovered.read(host.saved.items()), taken_over or Resumed(), host.now)
+    return replace(restore_position(content, host.now), counts_missed=True)
 
 
 def restart(host: SimulatedHost, seed: SimulatedHost) -> None:
@@ -129,8 +131,7 @@ class Return:
 
     def _stop(self, host: SimulatedHost) -> None:
         host.snapshot = take_snapshot(host)
-        if self._scenario is not Scenario.KILLED:
-            host.resumed = take_handover(host)
+        host.resumed = Resumed(counts_missed=True) if self._scenario is Scenario.KILLED else take_handover(host)
         self._ran_before[host] = _find_ran(host)
         self._cluster.crash(host, silent=self._rng.random() < 0.5)
 
@@ -168,18 +169,23 @@ class Return:
         ran = _find_ran(host)
         counts = Counter(unjoined=int(host.core is None or self._sender.name not in host.statuses()))
         if self._scenario in {Scenario.CLONES, Scenario.MOVED}:
-            counts["old"] = len(ran)
+            counts["old"], counts["false alarms"] = len(ran), count_reported(host)
             return counts
         before = self._ran_before[host]
         missed = set(range(max(before, default=-1) + 1, self._sent))
         skipped = missed.difference(ran)
-        has_warned = any(line.startswith("[WARN] serf: This agent may have skipped") for line in host.logs)
+        reported = count_reported(host)
         counts["missed"], counts["skipped"] = len(missed), len(skipped)
-        counts["silent"] = int(bool(skipped) and not has_warned)
-        counts["false alarms"] = int(has_warned and not skipped)
+        counts["silent"] = max(0, len(skipped) - reported)
+        counts["false alarms"] = max(0, reported - len(skipped))
         counts["repeated"] = len(before + ran) - len({*before, *ran})
         counts["reordered"] = sum(number < max(ran[:place], default=0) for place, number in enumerate(ran))
         return counts
+
+
+def count_reported(host: SimulatedHost) -> int:
+    """Return the number of events that a host's current agent has reported to its workers as missed."""
+    return sum(notice.unnamed + sum(number for _, number in notice.named) for notice in host.missed)
 
 
 def _find_ran(host: SimulatedHost) -> list[int]:

@@ -164,8 +164,11 @@ class MessageRing(Generic[Message]):
     def raise_minimum(self, ltime: int) -> None:
         """From now on, drop messages with a Lamport time below `ltime`."""
         if ltime > self.minimum:
-            self.minimum = ltime
-            self._context.changes[f"{self._kind}_minimum"] = ltime
+            self.set_minimum(ltime)
+
+    def set_minimum(self, ltime: int) -> None:
+        """Like `raise_minimum`, but also lower it. The caller must then add the messages that were already handled."""
+        self.minimum = self._context.changes[f"{self._kind}_minimum"] = ltime
 
     def _slot(self, ltime: int) -> _Slot[Message]:
         index = ltime % len(self._slots)

@@ -16,7 +16,16 @@ from serfmp.detector import plain
 from serfmp.detector.effects import Publish
 from serfmp.detector.journal import KnownEvent, Recovered, SerfMember
 from serfmp.detector.swim.context import TOKEN_SHIFT, Context
-from serfmp.model.events import Event, EventKind, HandlersChanged, MembersChanged, QueryReceived, UserEventReceived
+from serfmp.model.events import (
+    Event,
+    EventKind,
+    EventsMissed,
+    HandlersChanged,
+    MembersChanged,
+    QueryReceived,
+    UserEventReceived,
+    WorkerNotice,
+)
 from serfmp.model.questions import Body
 from serfmp.wire.serf_messages import QueryMessage
 
@@ -72,7 +81,11 @@ class Outbox:
                 self.subscribe(worker, self.sequence)
         self._publish(HandlersChanged(self.sequence + 1, handlers))
 
-    def _publish(self, event: Event | HandlersChanged) -> None:
+    def missed_events(self, named: Sequence[tuple[str, int]], unnamed: int) -> None:
+        """Publish an `EventsMissed` notice."""
+        self._publish(EventsMissed(self.sequence + 1, named, unnamed))
+
+    def _publish(self, event: Event | WorkerNotice) -> None:
         self.sequence = event.sequence
         self._events.append(event)
         self._context.changes["event", event.sequence] = plain.to_plain(event)
@@ -119,7 +132,7 @@ class Outbox:
         """Make all pending events available to consumers. The caller must immediately write them to the journal."""
         self._last_saved = self.sequence
 
-    def after(self, sequence: int) -> Iterator[Event | HandlersChanged]:
+    def after(self, sequence: int) -> Iterator[Event | WorkerNotice]:
         """Return the saved events after this sequence number, in order."""
         first = self._events[0].sequence if self._events else 0
         return islice(self._events, max(0, sequence + 1 - first), max(0, self._last_saved + 1 - first))

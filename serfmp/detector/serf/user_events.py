@@ -8,10 +8,11 @@ Events received by gossip are rebroadcast unchanged. Events from a push/pull are
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from serfmp.detector.effects import Endpoint
-from serfmp.detector.journal import KnownEvent, Recovered, Stragglers
+from serfmp.detector.journal import KnownEvent, Recovered, Resumed
 from serfmp.detector.serf.backpressure import Backpressure
 from serfmp.detector.serf.clock import LamportClock, MessageRing
 from serfmp.detector.serf.coalescing import Coalescing
@@ -22,7 +23,7 @@ from serfmp.errors import UserError
 from serfmp.model.core_config import USER_EVENT_SIZE_CAP
 from serfmp.wire.messages import User, encode
 from serfmp.wire.serf_messages import UserEvent, encode_serf
-from serfmp.wire.serf_state import HASHES_LIMIT, EventSlot
+from serfmp.wire.serf_state import EventSlot
 
 OWN_REPEAT_PERIOD: Final = 10.0
 """When the detector or gossip process restarts, this node rebroadcasts its own events up to this many seconds old."""
@@ -53,8 +54,8 @@ class UserEvents:
         self.ring: MessageRing[KnownEvent] = MessageRing(
             context, "event", clock, context.config.event_buffer, saved.event_minimum
         )
-        self.stragglers: Stragglers | None = None
-        """The events below the ring's minimum that are accepted, while a restarted node catches up."""
+        self._handled = set(saved.handled)
+        """The digests of events that the previous agent delivered, and that the ring lacks."""
         self.ring.restore(saved.known_event)
         self.repeat_gossip()
 
@@ -91,21 +92,37 @@ class UserEvents:
             context.count("serfmp.event.refused")
             return False
         known = KnownEvent(event.ltime, event.name, event.payload, event.coalesce, own, context.now)
-        if not (self.ring.add(known, event.name) or self._take_straggler(known)):
+        if not self.ring.add(known, event.name) or (self._handled and known.digest in self._handled):
             return False
         context.count("serf.events")
         context.count(f"serf.events.{event.name}")
         self._coalescing.user_event(known)
         return True
 
-    def _take_straggler(self, event: KnownEvent) -> bool:
-        late = self.stragglers
-        if late is None or not late.first <= event.ltime < self.ring.minimum or event.digest in late.handled:
-            return False
-        if len(late.handled) >= HASHES_LIMIT:
-            return False
-        late.handled.append(event.digest)
-        return True
+    def resume(self, resumed: Resumed) -> None:
+        """Remember the previous agent's last events, and accept all others from their Lamport times."""
+        if self.ring.minimum <= resumed.event_time:  # otherwise the snapshot knows of later events
+            self.ring.set_minimum(resumed.first_wanted)
+        self._set_handled(resumed.handled)
+        for event in (*resumed.recent, *resumed.held):
+            self.ring.add(event, event.name)
+        for event in resumed.held:
+            self._coalescing.user_event(event)
+
+    @property
+    def handled_times(self) -> set[int]:
+        """The Lamport times of `Resumed.handled`."""
+        return {ltime for ltime, _ in self._handled}
+
+    def forget_handled(self) -> None:
+        """Drop all events up to the last one of `Resumed.handled` from now on."""
+        if self._handled:
+            self.ring.raise_minimum(max(self.handled_times) + 1)
+            self._set_handled([])
+
+    def _set_handled(self, digests: list[tuple[int, int]]) -> None:
+        self._handled = set(digests)
+        self._context.changes["handled"] = list(digests) or None
 
     def _broadcast(self, encoded: bytes, sender: Endpoint | None = None, *, own: bool) -> None:
         self._gossip.enqueue(self._queue, encode(User(encoded)), sender=sender)
@@ -116,8 +133,8 @@ class UserEvents:
         """The lowest Lamport time that a push/pull covers."""
         return self.clock.time - self._context.config.event_replay
 
-    def slots(self, first: int | None = None) -> tuple[EventSlot, ...]:
-        """Return the recent user events, or those from Lamport time `first` on, grouped by Lamport time."""
+    def slots(self, first: int | None = None, end: float = math.inf) -> tuple[EventSlot, ...]:
+        """Return the recent user events, or those from Lamport time `first` to before `end`, grouped by time."""
         oldest = self.first_recent if first is None else first
         return tuple(
             EventSlot(
@@ -126,7 +143,7 @@ class UserEvents:
                 int(min((self._context.now - event.time for event in slot.messages.values()), default=0)),
             )
             for slot in self.ring
-            if slot.ltime >= oldest
+            if oldest <= slot.ltime < end
         )
 
     def end_gossip(self) -> None:

@@ -1,8 +1,10 @@
-"""Marks on the disk which handlers have a backlog, so that the next agent can report what a kill or a power cut lost.
+"""Records on the disk what each handler has not finished, so that the next agent can count what it cannot resume.
 
-A handler has a *backlog* while it has unfinished runs for user events. After `MARK_AFTER` seconds, its worker writes a
-file for it, and removes the file when the backlog is gone. So a host whose handlers keep up writes nothing. An orderly
-stop removes all marks once it has saved the runs (`serfmp.agent.handover`).
+Each handler of user events has a *mark*: a file with the number of its unfinished runs, and its recent drops. Its
+worker counts the runs only once one has lasted from one poll to the next. So a host whose handlers keep up writes
+nothing, and a kill hides at most the runs of its last two seconds. The file exists even while the handler is idle,
+because a full disk still allows overwriting it. The supervisor updates the marks when the agent stops and starts
+(`serfmp.agent.handover`).
 
 A mark has event names, but no payloads, and the runs are not resumed. That would need an fsync before each run, or a
 handler that calls `reboot -f` would loop, and then a hung disk would stop all handlers.
@@ -12,15 +14,19 @@ from __future__ import annotations
 
 import math
 import re
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
-from serfmp.bound import Bound
 from serfmp.errors import UserError
+from serfmp.events.handlers.drops import DropCause, DropRecords, Drops, limit_names, takes_user_events
 from serfmp.events.handlers.succession import Traits
 from serfmp.model.handler_specs import Task
 from serfmp.process.packing import pack, unpack
@@ -28,40 +34,59 @@ from serfmp.process.state_files import read_state, write_state
 from serfmp.text.digests import short_digest
 
 if TYPE_CHECKING:
+    from serfmp.events.handlers.invocation import Invocation
     from serfmp.events.handlers.ledger import Ledger
     from serfmp.events.handlers.runner import Runner
-    from serfmp.model.handler_specs import HandlerSpec
     from serfmp.process.child import Child
 
 FORMAT: Final = 1
 
-MARK_AFTER: Final = 5.0
-"""Seconds that a backlog must last before it is marked, and the minimum between two updates of its mark."""
-
 POLL_PERIOD: Final = 1.0
+"""Seconds between two updates of a mark."""
 
-MARKED_NAMES: Final[Annotated[int, Bound("only the oldest are reported after a kill")]] = 8
-"""Maximum number of event names that are stored for a handler with a backlog."""
+RETRY_PERIOD: Final = 5.0
+"""Seconds before a failed write is repeated."""
 
-_FILE_NAME: Final = r"handler-[0-9a-f]+"
+_FILE_NAME: Final = r"(runs|handler)-[0-9a-f]+"
+"""Version 2.0.0 used `handler`, and takes each file with such a name for a backlog."""
 
 _NOTE: Final = "backlog-marks"
 """The key in `Ledger.notes` of the handlers that may have a file, which a restarted worker must still remove."""
 
 
-class Mark(msgspec.Struct):
+class Mark(msgspec.Struct, frozen=True):
     """The content of a handler's file."""
 
     node: str
     handler: Traits
-    events: list[str]
-    """The labels of the unfinished runs, such as `user:deploy`."""
+    events: tuple[str, ...] = ()
+    """The first labels of the unfinished runs, such as `user:deploy`."""
+    runs: int = 0
+    """The number of unfinished runs. A file without it has at least one for each label."""
+    cause: DropCause = DropCause.KILL
+    """Why these runs are lost if the next agent finds no handover file."""
+    snapshot_time: int = 0
+    """As in the handover file, if that has the runs."""
+    drops: Drops = Drops()
+    """In the file, its times are Unix times."""
 
 
-class _Backlog(msgspec.Struct):
-    due_at: float
-    """The earliest time of the next write."""
-    marked: list[str] = []
+def make_marks(node: str, ledger: Ledger, records: DropRecords, runs: Iterable[tuple[str, str]]) -> list[Mark]:
+    """Return the marks of a worker's handlers. `runs` has a handler's identity and a label per unfinished run."""
+    heirs, labels = ledger.find_heirs(), defaultdict[str, list[str]](list)
+    for identity, label in runs:
+        labels[heirs[identity].identity].append(label)
+    return [
+        Mark(node, Traits.of(spec), limit_names(own), len(own), drops=records.get(spec.identity))
+        for identity, spec in heirs.items()
+        if identity == spec.identity
+        and ((own := labels[identity]) or takes_user_events(spec) or identity in records.by_handler)
+    ]
+
+
+def list_user_runs(invocations: Iterable[Invocation]) -> list[tuple[str, str]]:
+    """Return the runs for user events as `make_marks` takes them."""
+    return [(one.spec.identity, one.cause.label) for one in invocations if one.cause.kind == "user"]
 
 
 def read_marks(prefix: str) -> list[Mark]:
@@ -73,12 +98,32 @@ def read_marks(prefix: str) -> list[Mark]:
     return marks
 
 
-def remove_marks(prefix: str) -> None:
-    """Remove all marks, as far as the disk allows. This blocks."""
+def replace_marks(prefix: str, marks: Collection[Mark], clock_offset: float) -> None:
+    """Write these marks, and remove all others, as far as the disk allows. This blocks.
+
+    `clock_offset` is the Unix time minus the monotonic time.
+    """
+    paths = {_find_path(prefix, mark.handler.identity): mark for mark in marks}
+    for path, mark in paths.items():
+        # A missing file says the same as an idle one, and the worker creates it without delaying the start.
+        if mark.runs or mark.drops.counts or Path(path).exists():
+            with suppress(UserError):
+                _write_mark(path, mark, clock_offset)
     with suppress(UserError, OSError):
-        for path in _list_files(prefix):
+        for path in set(_list_files(prefix)) - paths.keys():
             write_state(path, FORMAT, None)
-        _directory(prefix).rmdir()
+        if not marks:
+            _directory(prefix).rmdir()
+
+
+def _write_mark(path: str, mark: Mark | None, clock_offset: float) -> None:
+    if mark is not None and mark.drops.counts:
+        mark = replace(mark, drops=mark.drops.shift(clock_offset))
+    content = None if mark is None else pack(mark)
+    with suppress(UserError):
+        if read_state(path, FORMAT) == content:
+            return
+    write_state(path, FORMAT, content, even_if_full=True)
 
 
 def _list_files(prefix: str) -> list[str]:
@@ -88,6 +133,10 @@ def _list_files(prefix: str) -> list[str]:
         return []
 
 
+def _find_path(prefix: str, identity: str) -> str:
+    return str(_directory(prefix) / f"runs-{short_digest(pack(identity))}")
+
+
 def _directory(prefix: str) -> Path:
     return Path(f"{prefix}.backlog")
 
@@ -95,62 +144,71 @@ def _directory(prefix: str) -> Path:
 class BacklogMarks:
     """Keeps the marks of one worker's handlers up to date, with one write at a time on the disk thread."""
 
-    def __init__(self, child: Child, ledger: Ledger, runner: Runner) -> None:
+    def __init__(self, child: Child, ledger: Ledger, runner: Runner, records: DropRecords) -> None:
         self._child = child
         self._ledger = ledger
         self._runner = runner
+        self._records = records
         self._stored: set[str] = set(unpack(ledger.notes.get(_NOTE) or pack([])))
-        self._backlogs: dict[str, _Backlog] = {}
+        self._written: dict[str, Mark] = {}
+        self._pending: dict[str, Mark | None] = {}
+        """The files that differ from the last poll's marks, by identity. None removes one."""
+        self._last_polled = max(ledger.invocations, default=0)
+        """The highest invocation ID at the previous poll."""
+        self._idle_handlers: object = None
+        """The ledger's handlers, if the previous poll found nothing to record or write."""
         self._is_writing = False
         self._retry_at = -math.inf
         self._last_error = ""
-        child.loop.call_every(POLL_PERIOD, self._update)
+        child.loop.call_soon(self._poll)
+        child.loop.call_every(POLL_PERIOD, self._poll)
 
-    def _update(self) -> None:
-        now, unfinished = self._child.loop.clock(), self._list_unfinished()
-        self._backlogs = {one: self._backlogs.get(one) or _Backlog(now + MARK_AFTER) for one in unfinished}
-        if self._is_writing or now < self._retry_at:
+    def _poll(self) -> None:
+        unfinished = [one for one in self._ledger.invocations.values() if not self._survives_agent(one)]
+        lasting = {one.spec.identity for one in unfinished if one.number <= self._last_polled}
+        self._last_polled = max(self._ledger.invocations, default=0)
+        runs = list_user_runs(one for one in unfinished if one.spec.identity in lasting)
+        is_idle = not (runs or self._records.by_handler)
+        if is_idle and self._idle_handlers is self._ledger.handlers:
             return
-        for identity in self._stored - unfinished.keys():
-            self._write(identity, None)
+        marks = make_marks(self._child.config.node, self._ledger, self._records, runs)
+        wanted = dict.fromkeys(self._stored) | {mark.handler.identity: mark for mark in marks}
+        self._pending = {one: mark for one, mark in wanted.items() if mark is None or mark != self._written.get(one)}
+        self._idle_handlers = self._ledger.handlers if is_idle and not self._pending else None
+        self._write_next()
+
+    def _survives_agent(self, invocation: Invocation) -> bool:
+        run = self._runner.find(invocation.number) if isinstance(invocation.spec.action, Task) else None
+        return run is not None and bool(run.pid)
+
+    def _write_next(self) -> None:
+        loop = self._child.loop
+        if self._is_writing or not self._pending or loop.clock() < self._retry_at:
             return
-        for identity, (spec, events) in unfinished.items():
-            backlog = self._backlogs[identity]
-            if now >= backlog.due_at and set(events) != set(backlog.marked):
-                self._write(identity, Mark(self._child.config.node, Traits.of(spec), events))
-                return
+        identity, mark = self._pending.popitem()
 
-    def _list_unfinished(self) -> dict[str, tuple[HandlerSpec, list[str]]]:
-        found: dict[str, tuple[HandlerSpec, list[str]]] = {}
-        for one in self._ledger.invocations.values():
-            survives_agent = isinstance(one.spec.action, Task) and self._runner.find(one.number)
-            if one.cause.kind == "user" and not survives_agent:
-                _, events = found.setdefault(one.spec.identity, (one.spec, []))
-                if len(events) < MARKED_NAMES and one.cause.label not in events:
-                    events.append(one.cause.label)
-        return found
-
-    def _write(self, identity: str, mark: Mark | None) -> None:
         def on_written(_value: None, error: str) -> None:
-            self._is_writing, now = False, self._child.loop.clock()
+            self._is_writing = False
             if error and error != self._last_error:
                 self._child.log("WARN", "agent", f"Cannot record which handlers have a backlog: {error}")
             self._last_error = error
             if error:
-                self._retry_at = now + MARK_AFTER
-                return
-            if mark is None:
+                self._retry_at = loop.clock() + RETRY_PERIOD
+            elif mark is None:
+                self._written.pop(identity, None)
                 self._set_stored(self._stored - {identity})
-            elif identity in self._backlogs:
-                self._backlogs[identity] = _Backlog(now + MARK_AFTER, mark.events)
-            self._update()
+            else:
+                self._written[identity] = mark
+            self._write_next()
 
+        # Until the write has ended, the file may have either content.
         self._is_writing = True
+        self._written.pop(identity, None)
         self._set_stored(self._stored | {identity})
-        path = _directory(self._child.config.handover_prefix) / f"handler-{short_digest(pack(identity))}"
-        content = None if mark is None else pack(mark)
-        self._child.disk.submit(partial(write_state, str(path), FORMAT, content), on_written)
+        path = _find_path(self._child.config.handover_prefix, identity)
+        self._child.disk.submit(partial(_write_mark, path, mark, time.time() - loop.clock()), on_written)
 
     def _set_stored(self, stored: set[str]) -> None:
-        self._stored = stored
-        self._ledger.set_note(_NOTE, pack(sorted(stored)) if stored else b"")
+        if stored != self._stored:
+            self._stored = stored
+            self._ledger.set_note(_NOTE, pack(sorted(stored)) if stored else b"")

@@ -91,7 +91,7 @@ TOPICS: Final = {
         "serfmp.events.answered_no": (
             "Failed handler runs that answered a query with no, by exiting with 1 to 125 in time"
         ),
-        "serfmp.events.dropped": "Runs dropped from a full queue",
+        "serfmp.events.dropped": "Runs lost to a full queue, or to a stop or restart of the agent",
         "serfmp.events.cancelled": "Runs stopped or dropped by serfmp handlers cancel",
         "serfmp.events.cut_short": "Runs interrupted by a worker crash",
         "serfmp.events.coalesced": "Member events and render runs merged into a queued run",

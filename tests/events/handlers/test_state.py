@@ -2,12 +2,11 @@
 
 import pytest
 
+from serfmp.events.handlers.drops import DropCause, Drops, Loss
 from serfmp.events.handlers.history import Histories
 from serfmp.events.handlers.results import Result
 from serfmp.events.handlers.state import (
-    DROPPING_FOR,
     FAILING_FOR,
-    Drops,
     Facts,
     Failure,
     OldestRun,
@@ -27,8 +26,8 @@ def failure(event="user:backup", age=1.0, sequence=7):
     return Failure(event, "exit status 3", NOW - age, NOW - age + FAILING_FOR, sequence)
 
 
-def drops(age):
-    return Drops(2, NOW - age, NOW - age + DROPPING_FOR)
+def drops(age, cause=DropCause.FULL_QUEUE):
+    return Drops().add(Loss(cause, 2), NOW - age)
 
 
 FAILED = [failure()]
@@ -60,6 +59,7 @@ CASES = {
     "a day has passed": (Facts(failures=[failure(age=FAILING_FOR)]), "ok", ""),
     "a value is unapplied": (Facts(unapplied=["value:a"], failures=FAILED), "failing", "reload"),
     "events were dropped": (Facts(drops=drops(599)), "dropping", "enlarge"),
+    "a longer queue survives no reboot": (Facts(drops=drops(1, DropCause.REBOOT)), "dropping", "resend"),
     "that was long ago": (Facts(drops=drops(600)), "ok", ""),
     "failing is worse than dropping": (Facts(drops=drops(1), failures=FAILED), "failing", "clear"),
 }

@@ -1,0 +1,134 @@
+"""Fetches the user events that were sent while the agent was down, and reports those that handlers will never get.
+
+Every event advances the event clock, so a Lamport time without an event is a *gap*: an event that this node missed.
+
+After a short, orderly stop, all user events are held back until peers have filled the gaps, and then delivered in
+order. After a reboot, a kill or a long stop, old events may be obsolete, so the node does not insist on them: a join
+skips them, as in Serf. It then asks peers only for their names.
+
+Either way, the remaining gaps are published as `EventsMissed`, and workers count them as drops. A gap cannot be seen if
+another event has the same Lamport time. See docs/internals/protocol/serf.md, Missed events.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Annotated, Final
+
+from serfmp.bound import Bound
+from serfmp.detector.serf.layer import Serf
+from serfmp.detector.swim.context import Context, EventContent
+from serfmp.detector.swim.node_table import NodeRow
+from serfmp.detector.swim.push_pull import PushPull
+from serfmp.detector.swim.swim import RESYNC_PARTNERS
+from serfmp.wire.serf_state import EventRange, EventSlot
+
+ASKING_TIME: Final = 15.0
+"""Seconds after which no further peer is asked."""
+
+JOINS_TIME: Final = 1.0
+"""Seconds from the first contact with a peer until the other joins of a start have delivered or skipped old events."""
+
+LONELY_POLL: Final = 1.0
+"""Seconds between checks of whether a node that started alone has met a peer."""
+
+NAMES_LIMIT: Final[Annotated[int, Bound("further events count as drops of every handler")]] = 256
+"""Maximum number of distinct names in a report of missed events."""
+
+_COUNT_LIMIT: Final = 2**31
+"""A clock can jump by up to 2**64, which would overflow the counters."""
+
+
+class CatchUp:
+    """Accounts for each Lamport time from `Serf.first_unsettled` on. `await_join()` gives up after a while."""
+
+    def __init__(
+        self, context: Context, serf: Serf, push_pull: PushPull, await_join: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._context = context
+        self._serf = serf
+        self._push_pull = push_pull
+        self._first = serf.first_unsettled
+        """No gap lies below this Lamport time."""
+        self._filled = serf.events.handled_times
+        """The later times for which this node has had an event. The ring may forget them before the end."""
+        self._names: dict[int, list[str]] = {}
+        """The names of the events that peers have shown, by Lamport time."""
+        serf.on_peer_events = self._note_names
+        context.tasks.start(self._run(await_join))
+
+    async def _run(self, await_join: Callable[[], Awaitable[None]]) -> None:
+        context, serf = self._context, self._serf
+        await await_join()
+        if not serf.has_met_peer:
+            serf.release_events(serf.events.clock.time)
+        # A node without TCP meets no peer, but gets events by gossip.
+        while not serf.has_met_peer and len(self._filled) < context.config.event_buffer:
+            await context.sleep(LONELY_POLL)
+            self._note_filled()
+        if not serf.coalescing.is_holding:
+            await context.sleep(JOINS_TIME)
+        end, until = 0, context.now + ASKING_TIME
+        for partner in self._push_pull.choose_partners(RESYNC_PARTNERS):
+            if serf.coalescing.is_holding or serf.count_missing(end or serf.events.clock.time):
+                await self._push_pull.exchange_and_log(partner)
+            end = end or serf.events.clock.time
+            await self._ask_for_gaps(partner, end, until)
+            if self._count_gaps(end):
+                await context.sleep(2 * context.profile.gossip_interval)  # the latest events may be on their way
+            # A peer that has restarted too lacks the events.
+            if not self._list_unnamed(end) or context.now > until:
+                break
+        self.finish(end or serf.events.clock.time)
+
+    async def _ask_for_gaps(self, partner: NodeRow, end: int, until: float) -> None:
+        """Ask a peer for the missing events, or their names. An answer has only the newest that fit into it."""
+        before = None
+        while (gaps := self._list_unnamed(end)) and gaps != before and self._context.now <= until:
+            wanted = EventRange(gaps[0], gaps[-1] + 1, names_only=not self._serf.coalescing.is_holding)
+            before = gaps
+            # Serf and serfmp 2.0 ignore the range, and answer with their recent events.
+            await self._push_pull.exchange_and_log(partner, EventContent(False, lacks_events=True, asks_for=wanted))
+
+    def finish(self, end: int) -> None:
+        """Deliver the held events, and report the gaps below Lamport time `end`. Later calls do nothing."""
+        serf = self._serf
+        if not serf.first_unsettled:
+            return
+        serf.release_events(end)
+        gaps = self._count_gaps(end)
+        named = {ltime: names for ltime, names in self._names.items() if self._is_gap(ltime) and ltime < end}
+        counts = Counter(name for names in named.values() for name in names)
+        listed = counts.most_common(NAMES_LIMIT)
+        unnamed = gaps - len(named) + counts.total() - sum(number for _, number in listed)
+        if gaps:
+            serf.outbox.missed_events(listed, min(unnamed, _COUNT_LIMIT))
+        serf.first_unsettled, serf.on_peer_events = 0, None
+        self._filled, self._names = set(), {}
+
+    def _note_filled(self) -> None:
+        self._filled.update(slot.ltime for slot in self._serf.events.ring if slot.ltime >= self._first)
+        while self._first in self._filled:
+            self._filled.remove(self._first)
+            self._first += 1
+
+    def _note_names(self, slots: Iterable[EventSlot]) -> None:
+        self._note_filled()
+        config = self._context.config
+        for slot in slots:
+            if self._is_gap(slot.ltime) and len(self._names) < 2 * config.event_buffer:
+                self._names[slot.ltime] = [name for name, _ in slot.events[: config.slot_limit]]
+
+    def _is_gap(self, ltime: int) -> bool:
+        return ltime >= self._first and ltime not in self._filled
+
+    def _count_gaps(self, end: int) -> int:
+        self._note_filled()
+        return max(0, end - self._first) - sum(ltime < end for ltime in self._filled)
+
+    def _list_unnamed(self, end: int) -> list[int]:
+        """Return the gaps below `end` about which a peer may still know something."""
+        self._note_filled()
+        oldest = max(self._first, end - self._context.config.event_buffer)
+        return [ltime for ltime in range(oldest, end) if ltime not in self._filled and ltime not in self._names]

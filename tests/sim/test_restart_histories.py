@@ -1,0 +1,155 @@
+"""Over any series of restarts, kills, boots and full disks, each event is delivered once or counted as missed.
+
+This is the detector's half of the promise. `tests/events/test_pool_machine.py` follows each run from there.
+"""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from serfmp.detector.journal import Resumed
+from tests.harness.tiers import long_after
+from tests.simulator.cluster import Cluster
+from tests.simulator.network import Conditions
+from tests.simulator.returning_hosts import count_reported, restart, take_handover, take_snapshot
+
+STOPS = "restart", "restart", "restart", "kill", "boot", "full disk"
+
+SETTLING = 6.0
+"""Seconds in which an agent accounts for the events that it missed, on these links."""
+
+
+class History:
+    """Four hosts, of which one only sends. The others keep a snapshot, as their agents would."""
+
+    def __init__(self, seed, delay=0.001):
+        self.cluster = Cluster(seed)
+        self.sender, *self.hosts = self.cluster.add_joined(4)
+        self.cluster.run(2)
+        self.cluster.network.conditions = Conditions(delay, 1.5 * delay)
+        self.sent, self.taken_over = 0, {}
+        self.ran, self.reported = {host: [] for host in self.hosts}, Counter()
+        for host in self.hosts:
+            host.snapshot, host.writes_snapshot = take_snapshot(host), True
+
+    def send(self, count, through=None):
+        for _ in range(count):
+            self.cluster.send_event(through or self.sender, "purge", b"%d" % self.sent)
+            self.sent += 1
+            if not self.sent % 10:
+                self.cluster.run(0.02)
+
+    def stop(self, host, how="restart"):
+        if how != "kill":
+            host.running_core.flush_events()
+            host.end_iteration()
+        position = take_handover(host, self.taken_over.get(host))
+        if how != "restart":  # only a boot leaves a handover, and only its clock is used
+            position = Resumed(position.event_time if how == "boot" else 0, counts_missed=True)
+        host.resumed = self.taken_over[host] = position
+        self.collect(host)
+        self.cluster.crash(host)
+
+    def start(self, host, seed=None):
+        restart(host, seed or self.sender)
+
+    def collect(self, host):
+        self.ran[host] += [int(payload) for _, payload in host.user_events()]
+        self.reported[host] += count_reported(host)
+
+    def finish(self):
+        self.cluster.run(65)
+        for host in self.hosts:
+            self.collect(host)
+
+
+@pytest.mark.parametrize("seed", long_after(6, range(60)))
+def test_each_event_is_delivered_once_or_counted_as_missed(seed):
+    rng = Random(seed)
+    history, is_exact = History(seed, rng.choice((0.001, 0.02, 0.15))), True
+    for _ in range(5):
+        host, how = rng.choice(history.hosts), rng.choice(STOPS)
+        history.send(rng.randrange(4))
+        history.cluster.run(rng.choice((0.0, 1.0)) if how == "restart" else 2.0)
+        history.stop(host, how)
+        history.send(rng.choice((0, 1, 5, 40)))
+        history.cluster.run(rng.choice((0.1, 3, 40)))
+        history.start(host)
+        # A second stop, at any moment of the catch-up.
+        if rng.random() < 0.5:
+            history.cluster.run(rng.choice((0.0, 0.07, 0.3, 0.7, 1.2)))
+            history.send(rng.randrange(3))
+            is_exact = False
+            history.stop(host, rng.choice(STOPS) if host.running_core.serf.coalescing.is_holding else "restart")
+            history.start(host)
+        history.cluster.run(SETTLING)
+    history.finish()
+    for host, ran in history.ran.items():
+        assert len(ran) == len(set(ran))
+        assert len(ran) + history.reported[host] >= history.sent
+        assert len(ran) + history.reported[host] == history.sent or not is_exact
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("count", "lost"), [(1500, 0), (4200, 104)])
+def test_a_host_catches_up_in_order_on_all_that_its_peers_keep(count, lost):
+    history = History(1)
+    host = history.hosts[0]
+    history.stop(host)
+    history.send(count)
+    history.cluster.run(20)
+    history.start(host)
+    history.finish()
+    assert (history.ran[host], history.reported[host]) == (list(range(lost, count)), lost)
+
+
+@pytest.mark.parametrize("how", ["restart", "kill", "detector"])
+@pytest.mark.parametrize("seconds", [0.0, 0.35, 0.65, 0.95, 1.25])
+def test_a_second_stop_during_the_catch_up_loses_no_event_in_silence(how, seconds):
+    history = History(1, delay=0.05)
+    host = history.hosts[0]
+    history.stop(host)
+    history.send(20)
+    history.cluster.run(5)
+    history.start(host)
+    history.cluster.run(seconds)
+    history.send(1)
+    history.cluster.run(0.1)
+    if how == "detector":
+        history.cluster.kill(host)
+    else:
+        history.stop(host, how)
+        history.start(host)
+    history.finish()
+    assert len(history.ran[host]) + history.reported[host] == 21
+    assert history.ran[host] == list(range(21)) or how == "kill"
+
+
+def test_an_event_survives_if_all_hosts_restart_and_only_the_last_one_has_it():
+    history = History(1)
+    first, second, last = history.hosts
+    history.cluster.crash(history.sender)
+    history.stop(first)
+    history.stop(second)
+    history.send(1, through=last)
+    history.cluster.run(0.1)
+    history.stop(last)
+    for host in history.hosts:
+        history.start(host, seed=first)
+        history.cluster.run(1)
+    history.finish()
+    assert (list(history.ran.values()), history.reported.total()) == ([[0]] * 3, 0)
+
+
+def test_a_host_that_has_booted_learns_the_names_of_the_events_that_it_skips():
+    history = History(1, delay=0.1)
+    host = history.hosts[0]
+    history.stop(host, "boot")
+    history.send(3)
+    history.cluster.send_event(history.sender, "other")
+    history.cluster.run(40)
+    history.start(host)
+    history.cluster.run(SETTLING)
+    assert host.user_events() == []
+    assert [(dict(notice.named), notice.unnamed) for notice in host.missed] == [({"purge": 3, "other": 1}, 0)]
