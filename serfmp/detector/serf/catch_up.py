@@ -36,8 +36,8 @@ LONELY_POLL: Final = 1.0
 NAMES_LIMIT: Final[Annotated[int, Bound("further events count as drops of every handler")]] = 256
 """Maximum number of distinct names in a report of missed events."""
 
-_COUNT_LIMIT: Final = 2**31
-"""A clock can jump by up to 2**64, which would overflow the counters."""
+_COUNT_LIMIT: Final[Annotated[int, Bound("further ones are not counted")]] = 2**31
+"""Maximum number of unnamed events in a report. A clock can jump far enough to overflow the counters."""
 
 
 class CatchUp:
