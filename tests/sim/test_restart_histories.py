@@ -7,8 +7,12 @@ from collections import Counter
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from serfmp.detector.journal import Resumed
+from serfmp.model.requests import JoinRequest
+from serfmp.wire.address import join_host_port
+from serfmp.wire.messages import Alive
 from tests.harness.tiers import long_after
 from tests.simulator.cluster import Cluster
 from tests.simulator.network import Conditions
@@ -153,3 +157,21 @@ def test_a_host_that_has_booted_learns_the_names_of_the_events_that_it_skips():
     history.cluster.run(SETTLING)
     assert host.user_events() == []
     assert [(dict(notice.named), notice.unnamed) for notice in host.missed] == [({"purge": 3, "other": 1}, 0)]
+
+
+def test_missed_events_do_not_run_after_one_that_has_overtaken_the_join():
+    history = History(1, delay=0.5)
+    host, peer, cluster = history.hosts[0], history.sender, history.cluster
+    history.stop(host, "kill")
+    history.send(3)
+    cluster.run(6)
+    host.configure(replace(host.config, seeds=(join_host_port(*peer.endpoint),)))
+    cluster.replace_agent(host)
+    # A peer's gossip arrives before the join begins.
+    cluster.forge(host, Alive(1, peer.name, peer.config.address, peer.config.port, b"", bytes((1, 5, 2, 2, 5, 4))))
+    cluster.run(0.01)
+    cluster.request(host, JoinRequest(host.config.seeds, replay=False, needs_others=True))
+    history.send(1, through=host)
+    history.finish()
+    assert history.ran[host] == [3]
+    assert history.reported[host] == 2  # the first one shares its Lamport time with the new event
