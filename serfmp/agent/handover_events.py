@@ -12,6 +12,7 @@ from typing import Annotated, Final
 from serfmp.agent.handover_file import HandoverFile, SavedEvent
 from serfmp.bound import Bound
 from serfmp.detector.journal import KnownEvent, Recovered, Resumed
+from serfmp.model.core_config import EVENT_REPLAY
 
 RECENT_TIME: Final = 30.0
 """Seconds for which a user event counts as recent. Hosts that restart together stop within the unit's time limit."""
@@ -50,6 +51,11 @@ def _find_recent(journal: Recovered, now: float) -> tuple[int, list[KnownEvent]]
     events = sorted(journal.known_event.values(), key=lambda event: event.ltime, reverse=True)
     # The node has skipped the events below its minimum on purpose, and has forgotten whether it had them.
     first, size = max(journal.event_minimum, 1), 0
+    # Push/pulls have passed over a gap that is this old. Its event would run long after the newer ones.
+    gap, had = journal.clocks[1] - EVENT_REPLAY - 1, {event.ltime for event in events}
+    while gap in had:
+        gap -= 1
+    first = max(first, gap + 1)
     for event in events:
         size += event.size
         if now - event.time > RECENT_TIME or size > RECENT_BYTES:

@@ -214,7 +214,7 @@ def test_nothing_passes_to_a_clone_or_beyond_another_user_of_the_snapshot(start,
     if not is_clone:
         os.utime(tmp_path / "snapshot", (1, 1))
     new = start(node="clone" if is_clone else "own")
-    assert (new.runs, new.failures, new.resumed) == ([], {}, Resumed())
+    assert (new.runs, new.failures, new.resumed) == ([], {}, Resumed(counts_missed=not is_clone))
     assert new.drops == ({} if is_clone else {"deploy": {DropCause.OTHER_AGENT: 2}})
 
 

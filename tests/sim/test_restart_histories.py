@@ -49,8 +49,11 @@ class History:
             host.running_core.flush_events()
             host.end_iteration()
         position = take_handover(host, self.taken_over.get(host))
-        if how != "restart":  # only a boot leaves a handover, and only its clock is used
-            position = Resumed(position.event_time if how == "boot" else 0, counts_missed=True)
+        if how == "boot":
+            names = [(event.ltime, event.name) for event in position.recent]
+            position = Resumed(position.event_time, counts_missed=True, names=names)
+        elif how != "restart":
+            position = Resumed(counts_missed=True)
         host.resumed = self.taken_over[host] = position
         self.collect(host)
         self.cluster.crash(host)
@@ -173,5 +176,94 @@ def test_missed_events_do_not_run_after_one_that_has_overtaken_the_join():
     cluster.request(host, JoinRequest(host.config.seeds, replay=False, needs_others=True))
     history.send(1, through=host)
     history.finish()
-    assert history.ran[host] == [3]
-    assert history.reported[host] == 2  # the first one shares its Lamport time with the new event
+    assert (history.ran[host], history.reported[host]) == ([3], 3)
+
+
+@pytest.mark.parametrize("missed", [0, 1, 3])
+def test_an_event_that_a_host_sends_before_it_rejoins_hides_no_missed_one(missed):
+    history = History(1, delay=0.1)
+    host = history.hosts[0]
+    history.stop(host, "boot")
+    history.send(missed)
+    history.cluster.run(40)
+    history.start(host)
+    history.send(1, through=host)
+    history.finish()
+    assert (history.ran[host], history.reported[host]) == ([missed], missed)
+
+
+def test_a_restart_does_not_fetch_the_events_that_a_replay_has_passed_over():
+    history = History(1)
+    history.send(600)
+    history.cluster.run(40)
+    host = history.cluster.add("new")
+    history.cluster.join(host, history.sender, replay=True)
+    history.cluster.run(3)
+    history.ran[host], host.snapshot = [], take_snapshot(host)
+    history.stop(host)
+    history.start(host)
+    history.finish()
+    history.collect(host)
+    assert (history.ran[host], history.reported[host]) == (list(range(88, 600)), 0)
+
+
+def test_events_that_were_counted_as_missed_do_not_run_after_a_restart():
+    history = History(1)
+    host = history.hosts[0]
+    history.stop(host, "boot")
+    history.send(600)
+    history.cluster.run(40)
+    history.start(host)
+    history.cluster.run(SETTLING)
+    history.stop(host)
+    history.start(host)
+    history.finish()
+    assert history.reported[host] >= 88
+    assert history.ran[host] == list(range(history.reported[host], 600))
+
+
+def test_hosts_that_all_boot_can_name_the_last_events():
+    history = History(1, delay=0.1)
+    first, *others = history.hosts
+    history.stop(first, "boot")
+    history.cluster.send_event(history.sender, "heartbeat", b"0")
+    history.cluster.run(2)
+    history.cluster.crash(history.sender)
+    for host in others:
+        history.stop(host, "boot")
+    for host in (*others, first):
+        history.start(host, others[0])
+        history.cluster.run(SETTLING)
+    assert [(dict(notice.named), notice.unnamed) for notice in first.missed] == [({"heartbeat": 1}, 0)]
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_host_with_new_seeds_counts_missed_events_only_in_its_former_cluster(has_moved):
+    history = History(1, delay=0.1)
+    host, cluster = history.hosts[0], history.cluster
+    former = [row for row in host.running_core.serf.members if row.name != host.name]
+    history.stop(host, "boot")
+    host.resumed = Resumed(members=former, counts_missed=True, has_new_seeds=True)
+    if has_moved:
+        for other in (history.sender, *history.hosts[1:]):
+            cluster.crash(other)
+        history.sender = cluster.add("stranger")
+    history.send(3)
+    cluster.run(40)
+    history.start(host)
+    cluster.run(65)
+    assert (host.user_events(), count_reported(host)) == ([], 0 if has_moved else 3)
+
+
+def test_a_host_does_not_gossip_or_warn_about_the_events_that_it_has_fetched():
+    history = History(1)
+    host = history.hosts[0]
+    history.send(2500)
+    history.cluster.run(5)
+    history.stop(host)
+    history.send(2500)
+    history.cluster.run(20)
+    history.start(host)
+    assert history.cluster.run_until(lambda: len(host.user_events()) == 2500, 20)
+    assert host.running_core.serf.events._queue.size == 0
+    assert not [line for line in host.logs if "may have skipped" in str(line)]

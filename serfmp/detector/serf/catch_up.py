@@ -7,7 +7,7 @@ order. After a reboot, a kill or a long stop, old events may be obsolete, so the
 skips them, as in Serf. It then asks peers only for their names.
 
 Either way, the remaining gaps are published as `EventsMissed`, and workers count them as drops. A gap cannot be seen if
-another event has the same Lamport time. See docs/internals/protocol/serf.md, Missed events.
+an event from another host has the same Lamport time. See docs/internals/protocol/serf.md, Missed events.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Annotated, Final
 
 from serfmp.bound import Bound
+from serfmp.detector.journal import SerfMember
 from serfmp.detector.serf.layer import Serf
 from serfmp.detector.swim.context import Context, EventContent
 from serfmp.detector.swim.node_table import NodeRow
@@ -41,20 +42,32 @@ _COUNT_LIMIT: Final[Annotated[int, Bound("further ones are not counted")]] = 2**
 
 
 class CatchUp:
-    """Accounts for each Lamport time from `Serf.first_unsettled` on. `await_join()` gives up after a while."""
+    """Accounts for each Lamport time from `Serf.first_unsettled` on. `await_join()` gives up after a while.
+
+    A node that may have moved to another cluster passes its `former` peers, and reports gaps only if it finds one.
+    """
 
     def __init__(
-        self, context: Context, serf: Serf, push_pull: PushPull, await_join: Callable[[], Awaitable[None]]
+        self,
+        context: Context,
+        serf: Serf,
+        push_pull: PushPull,
+        await_join: Callable[[], Awaitable[None]],
+        former: Iterable[SerfMember] | None,
     ) -> None:
         self._context = context
         self._serf = serf
         self._push_pull = push_pull
+        self._former = former
+        self._started_at = context.now
         self._first = serf.first_unsettled
         """No gap lies below this Lamport time."""
         self._filled = serf.events.handled_times
         """The later times for which this node has had an event. The ring may forget them before the end."""
         self._names: dict[int, list[str]] = {}
         """The names of the events that peers have shown, by Lamport time."""
+        self._outdated: dict[int, list[str]] = {}
+        """The names of the events that this node sent before it met a peer. A missed event can have their times."""
         serf.on_peer_events = self._note_names
         context.tasks.start(self._run(await_join))
 
@@ -62,7 +75,7 @@ class CatchUp:
         context, serf = self._context, self._serf
         await await_join()
         if not serf.has_met_peer:
-            serf.release_events(serf.events.clock.time)
+            serf.release_events(serf.events.clock.time, self._count_gaps(serf.events.clock.time))
         # A node without TCP meets no peer, but gets events by gossip.
         while not serf.has_met_peer and len(self._filled) < context.config.event_buffer:
             await context.sleep(LONELY_POLL)
@@ -96,16 +109,28 @@ class CatchUp:
         serf = self._serf
         if not serf.first_unsettled:
             return
-        serf.release_events(end)
         gaps = self._count_gaps(end)
-        named = {ltime: names for ltime, names in self._names.items() if self._is_gap(ltime) and ltime < end}
-        counts = Counter(name for names in named.values() for name in names)
+        named = [names for ltime, names in self._names.items() if self._is_gap(ltime) and ltime < end]
+        counts = Counter(name for names in named for name in names) + self._count_hidden()
+        missing = gaps - len(named) + counts.total()
+        serf.release_events(end, missing)
         listed = counts.most_common(NAMES_LIMIT)
-        unnamed = gaps - len(named) + counts.total() - sum(number for _, number in listed)
-        if gaps:
-            serf.outbox.missed_events(listed, min(unnamed, _COUNT_LIMIT))
+        if missing and self._is_in_former_cluster():
+            serf.outbox.missed_events(listed, min(missing - sum(number for _, number in listed), _COUNT_LIMIT))
         serf.first_unsettled, serf.on_peer_events = 0, None
-        self._filled, self._names = set(), {}
+        self._filled, self._names, self._outdated = set(), {}, {}
+
+    def _count_hidden(self) -> Counter[str]:
+        """Count the events that peers have, and this node lacks, at the Lamport times of its outdated events."""
+        had = {ltime: Counter(names) for ltime, names in self._outdated.items()}
+        for slot in self._serf.events.ring:
+            if slot.ltime in had:
+                had[slot.ltime] = Counter(event.name for event in slot.messages.values())
+        return sum((Counter(self._names.get(ltime, ())) - names for ltime, names in had.items()), Counter())
+
+    def _is_in_former_cluster(self) -> bool:
+        known = {(row.name, row.address) for row in self._serf.members}
+        return self._former is None or any((row.name, row.address) in known for row in self._former)
 
     def _note_filled(self) -> None:
         self._filled.update(slot.ltime for slot in self._serf.events.ring if slot.ltime >= self._first)
@@ -116,19 +141,25 @@ class CatchUp:
     def _note_names(self, slots: Iterable[EventSlot]) -> None:
         self._note_filled()
         config = self._context.config
+        if not self._serf.has_met_peer:
+            sent = (event for event in self._serf.events.ring.messages() if event.own)
+            self._outdated = {event.ltime: [event.name] for event in sent if event.time >= self._started_at}
         for slot in slots:
-            if self._is_gap(slot.ltime) and len(self._names) < 2 * config.event_buffer:
+            if self._is_in_doubt(slot.ltime) and len(self._names) < 2 * config.event_buffer:
                 self._names[slot.ltime] = [name for name, _ in slot.events[: config.slot_limit]]
 
     def _is_gap(self, ltime: int) -> bool:
         return ltime >= self._first and ltime not in self._filled
+
+    def _is_in_doubt(self, ltime: int) -> bool:
+        return self._is_gap(ltime) or ltime in self._outdated
 
     def _count_gaps(self, end: int) -> int:
         self._note_filled()
         return max(0, end - self._first) - sum(ltime < end for ltime in self._filled)
 
     def _list_unnamed(self, end: int) -> list[int]:
-        """Return the gaps below `end` about which a peer may still know something."""
+        """Return the Lamport times below `end` about which a peer may still know something."""
         self._note_filled()
-        oldest = max(self._first, end - self._context.config.event_buffer)
-        return [ltime for ltime in range(oldest, end) if ltime not in self._filled and ltime not in self._names]
+        oldest = max(min([self._first, *self._outdated]), end - self._context.config.event_buffer)
+        return [ltime for ltime in range(oldest, end) if self._is_in_doubt(ltime) and ltime not in self._names]

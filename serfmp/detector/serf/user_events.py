@@ -150,13 +150,14 @@ class UserEvents:
         """Empty the gossip queue. A push/pull still carries the events."""
         self._queue.prune(0)
 
-    def repeat_gossip(self) -> None:
+    def repeat_gossip(self, *, only_own: bool = False) -> None:
         """Gossip recent events again, because messages may have been lost when a process restarted."""
         now = self._context.now
         latest = [
             event
             for event in self.ring.messages()
-            if event.time >= now - (OWN_REPEAT_PERIOD if event.own else OTHERS_REPEAT_PERIOD)
+            if (event.own or not only_own)
+            and event.time >= now - (OWN_REPEAT_PERIOD if event.own else OTHERS_REPEAT_PERIOD)
         ]
         for event in sorted(latest, key=lambda event: event.ltime):
             encoded = encode_serf(UserEvent(event.ltime, event.name, event.payload, event.coalesce))

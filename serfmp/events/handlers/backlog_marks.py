@@ -1,10 +1,9 @@
 """Records on the disk what each handler has not finished, so that the next agent can count what it cannot resume.
 
 Each handler of user events has a *mark*: a file with the number of its unfinished runs, and its recent drops. Its
-worker counts the runs only once one has lasted from one poll to the next. So a host whose handlers keep up writes
-nothing, and a kill hides at most the runs of its last two seconds. The file exists even while the handler is idle,
-because a full disk still allows overwriting it. The supervisor updates the marks when the agent stops and starts
-(`serfmp.agent.handover`).
+worker counts the runs only once one has lasted from one poll to the next. So short runs cause no write, and a
+kill hides at most the runs of its last two seconds. The file exists even while the handler is idle, because a full disk
+still allows overwriting it. The supervisor updates the marks when the agent stops and starts (`serfmp.agent.handover`).
 
 A mark has event names, but no payloads, and the runs are not resumed. That would need an fsync before each run, or a
 handler that calls `reboot -f` would loop, and then a hung disk would stop all handlers.
