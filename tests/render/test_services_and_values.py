@@ -187,8 +187,9 @@ def test_only_a_failure_waits_for_coalescing_so_a_host_that_returns_changes_no_f
     source.write_text("{{ services.web | passing | map(attribute='port') | join(' ') }}\n")
     patient = {"coalesce_period": "1h", "quiescent_period": "1h", "suspicion_mult": 100, "fast_fail_timeout": "0s"}
     (tmp_path / "a.json").write_text(json.dumps(patient))
-    agent = launch.serfmp("a", tags={"svc.web": "1"}, extra=[f"-config-file={tmp_path}/a.json"], profile="lan")
-    other = launch.serfmp("b", tags={"svc.web": "2"}, join=[agent])
+    agent_flags = [f"-config-file={tmp_path}/a.json"]
+    agent = launch.serfmp("a", tags={"svc.web": "1"}, extra=agent_flags, profile="lan")
+    other = launch.serfmp("b", tags={"svc.web": "2"}, join=[agent], extra=agent_flags, profile="lan")
 
     def announce(incarnation):
         send_gossip(agent, [Alive(incarnation, "c", address(0), PORT, encode_tags({"svc.web": "3"}), VERSIONS)])
@@ -209,3 +210,25 @@ def test_only_a_failure_waits_for_coalescing_so_a_host_that_returns_changes_no_f
         agent.wait_statuses(dict.fromkeys("abc", "alive"), DEADLINE_S)
         other.set_tags({"svc.web": "4"})
         wait_for("1 2", "1 2 3", "1 3", "1 4 3")
+
+
+@pytest.mark.integration
+def test_a_host_that_returns_and_fails_again_within_the_coalescing_period_leaves_the_file(launch, tmp_path):
+    source, out = tmp_path / "t.j2", tmp_path / "out"
+    source.write_text("{{ services.web | passing | map(attribute='port') | join(' ') }}")
+    slow = {"coalesce_period": "5s", "quiescent_period": "5s", "suspicion_mult": 100, "fast_fail_timeout": "0s"}
+    (tmp_path / "a.json").write_text(json.dumps(slow))
+    agent = launch.serfmp("a", tags={"svc.web": "1"}, extra=[f"-config-file={tmp_path}/a.json"], profile="lan")
+    launch.serfmp("b", join=[agent], extra=[f"-config-file={tmp_path}/a.json"], profile="lan")
+
+    def wait_for(text):
+        # The renderer would read all members after a minute anyway.
+        eventually(lambda: out.exists() and out.read_text() == text, 20, f"the file has {text}")
+
+    with renderer(agent, f"-template={source}:{out}"):
+        wait_for("1")
+        for incarnation in 1, 2:
+            send_gossip(agent, [Alive(incarnation, "c", address(0), PORT, encode_tags({"svc.web": "3"}), VERSIONS)])
+            wait_for("1 3")
+            send_gossip(agent, [Dead(incarnation, "c", "b")])
+            wait_for("1")
