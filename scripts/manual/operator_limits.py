@@ -18,7 +18,7 @@ TOPICS: Final = {
         values.limits:KEY_LIMIT values.limits:VALUE_LIMIT values.limits:KEYS_LIMIT values.limits:MAP_LIMIT
         values.detector.writes:WRITE_RATE values.detector.writes:QUEUED_LIMIT""",
     "Rollouts": """
-        rollout.messages:TARGETS_LIMIT rollout.messages:UNTAGGED_LIMIT rollout.messages:PAYLOAD_LIMIT
+        rollout.messages:TARGETS_LIMIT rollout.messages:PAYLOAD_LIMIT
         rollout.messages:OUTPUT_LIMIT rollout.messages:ENTRIES_LIMIT""",
     "DNS and HTTP": """
         discovery.dns.server:CLIENT_LIMIT discovery.http.api:CLIENT_LIMIT""",

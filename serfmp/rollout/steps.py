@@ -19,7 +19,7 @@ from typing import Annotated, Final, Generic, Protocol, TypeVar
 
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError
-from serfmp.rollout.messages import QUERY, QUERY_TIME, ClaimRun, EndRun, Reply, RunRequest, decode, encode
+from serfmp.rollout.messages import QUERY_TIME, ClaimRun, EndRun, Reply, RunRequest, decode, encode
 
 TICK: Final = 0.1
 """Maximum seconds between two calls of `RolloutDriver.poll`."""
@@ -49,19 +49,14 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class RolloutQuery:
-    """A Serf query that `RolloutDriver.poll` returns for its caller to send.
+    """A request that `RolloutDriver.poll` returns. Send it as the query `QUERY`, with `ORCHESTRATION_FILTER`."""
 
-    Send rollout protocol requests (named `QUERY`) with the tag filter `ORCHESTRATION_FILTER`. Any other query runs a
-    handler directly, and must be sent with failure reporting enabled.
-    """
-
-    name: str
     payload: bytes
     nodes: tuple[str, ...]
     """The names of the nodes to ask; empty for all."""
     timeout: float
-    on_answer: Callable[[str, bytes, bool], None]
-    """Called with the node's name, the payload, and whether the payload reports a handler failure."""
+    on_answer: Callable[[str, bytes], None]
+    """Called with the node's name and its response."""
     is_direct: bool = False
     """Whether to send the query directly to the nodes. Gossip is more reliable, but adds traffic on every member."""
 
@@ -114,14 +109,14 @@ def ask(
 ) -> RolloutQuery:
     """Build a query that sends `request` to `nodes`. A malformed response reaches `on_reply` as an error reply."""
 
-    def on_answer(node: str, payload: bytes, _is_failure: bool) -> None:
+    def on_answer(node: str, payload: bytes) -> None:
         try:
             reply = decode(payload, Reply)
         except RemoteError as error:
             reply = Reply(f"sent an {error}")
         on_reply(node, reply)
 
-    return RolloutQuery(QUERY, encode(request), tuple(nodes), QUERY_TIME, on_answer, is_direct)
+    return RolloutQuery(encode(request), tuple(nodes), QUERY_TIME, on_answer, is_direct)
 
 
 def in_batches(request: RunRequest, nodes: Iterable[str]) -> Iterator[list[str]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from serfmp.rollout.messages import RolloutTask
@@ -17,6 +17,8 @@ NAMES_SHOWN: Final = 8
 
 LABEL_LENGTH: Final = 64
 """Payloads longer than this many characters are shortened for display. A SHA-256 digest just fits."""
+
+UNTAGGED: Final = "does not have orchestration enabled"
 
 _PLURALS: Final = {
     "has": "have",
@@ -42,6 +44,14 @@ def skip_flags(nodes: Iterable[str]) -> str:
 def skip_caveat(*, keep: bool) -> str:
     """Return the warning that belongs to any advice to use -skip in a rollout with -keep."""
     return " (skipped hosts do not catch up)" if keep else ""
+
+
+def refuse_untagged(nodes: Collection[str], name: str) -> str:
+    """Return the error for targets that lack the `orchestration` setting."""
+    return (
+        f"A rollout requires orchestration, which is not enabled on {names(nodes)}. Without it, only serfmp query "
+        f"-summary {shell_line(name)} can run a handler there. Enable it, or add {skip_flags(nodes)}"
+    )
 
 
 def filter_flags(nodes: Sequence[str], tags: Mapping[str, str], service: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""`serfmp rollout` with real agents: `a`, `b` and `c` have orchestration, and `u` has not."""
+"""`serfmp rollout` with real agents: `a` to `d` have orchestration, and `u` has not."""
 
 import fcntl
 import json
@@ -20,7 +20,7 @@ from tests.harness.rollouts import Fleet, finish, states
 
 pytestmark = pytest.mark.integration
 
-TAGGED = "-node=[abc]"
+TAGGED = "-skip=u"
 
 
 @pytest.fixture(scope="module")
@@ -31,6 +31,7 @@ def fleet(tmp_path_factory):
         fleet.add("a", tags={"role": "web"}, extra=[f"-event-handler=query=echo $SERF_QUERY_NAME >> {directory}/all"])
         fleet.add("b", tags={"role": "web"})
         fleet.add("c", tags={"role": "webmail"})
+        fleet.add("d")
         fleet.add("u", "untagged")
         fleet.wait_alive()
         yield fleet
@@ -48,19 +49,19 @@ def advised(done, purpose):
 
 @pytest.mark.smoke
 def test_a_rollout_keeps_order_and_window_and_any_host_shows_it(fleet):
-    fleet.hook("v1", '[ $SERF_SELF_NAME = u ] || { seq 20000; echo "id $SERF_ROLLOUT_ID"; }')
-    done = fleet.run("u", "deploy", "v1", "-parallel=50%", "-canary=1")
+    fleet.hook("v1", 'seq 20000; echo "id $SERF_ROLLOUT_ID"')
+    done = fleet.run("u", "deploy", "v1", TAGGED, "-parallel=50%", "-canary=1")
     rollout = id_of(done.stdout)
     assert done.returncode == 0, done
     first, second, *others = re.findall(r"(?m)^\d\d:\d\d:\d\d (\w) starting$", done.stdout)
-    assert (first, second in "bc", sorted([second, *others])) == ("a", True, ["b", "c", "u"])
+    assert (first, second in "bc", sorted([second, *others])) == ("a", True, ["b", "c", "d"])
     assert done.stdout.endswith(": 4 ok.\n")
     assert [(line.node, line.is_end) for line in fleet.trace("v1")][:2] == [("a", False), ("a", True)]
     assert fleet.most_at_once("v1") <= 2
 
     shown = json.loads(fleet.run("c", "-show", rollout, "-format=json").stdout)
     assert [(row["node"], row["state"], row["payload"], row["code"], row["detail"]) for row in shown["nodes"]] == [
-        (node, "ok", "v1", None if node == "u" else 0, "runs v1") for node in "abcu"
+        (node, "ok", "v1", 0, "runs v1") for node in "abcd"
     ]
     output = fleet.run("u", "-show", rollout, "-output", "b").stdout
     assert len(output) == 32 * 1024
@@ -76,31 +77,31 @@ def test_exit_code_0_is_success_without_any_output(fleet):
 @pytest.mark.smoke
 def test_a_failure_stops_the_rollout_which_holds_its_name_until_it_is_resumed(fleet):
     fleet.hook("bad", "[ $SERF_SELF_NAME != b ] || { printf 'no \\033[2Jspace\\n'; exit 3; }")
-    failed = fleet.run("a", "deploy", "bad")
+    failed = fleet.run("a", "deploy", "bad", TAGGED)
     assert failed.returncode == 1
     assert re.search(r"b failed after .*: exit status 3: no \\x1b\[2Jspace\n", failed.stdout)
     assert fleet.begun("bad") == ["a", "b"]
 
-    rival = fleet.run("c", "deploy", "rival")
+    rival = fleet.run("c", "deploy", "rival", TAGGED)
     assert rival.returncode == 2
-    assert f"a, b, c have not finished rollout {id_of(failed.stdout)} of deploy" in rival.stderr
+    assert f"a, b, c, d have not finished rollout {id_of(failed.stdout)} of deploy" in rival.stderr
     assert fleet.begun("rival") == []
 
     resumed = fleet.run("c", *advised(failed, "Continue"), "-format=json")
-    assert (resumed.returncode, states(resumed)) == (0, {"a": "ok", "b": "failed", "c": "ok", "u": "ok"})
-    assert fleet.begun("bad") == ["a", "b", "c", "u"]
+    assert (resumed.returncode, states(resumed)) == (0, {"a": "ok", "b": "failed", "c": "ok", "d": "ok"})
+    assert fleet.begun("bad") == ["a", "b", "c", "d"]
 
 
 def test_failures_within_the_budget_do_not_stop_the_rollout(fleet):
-    fleet.hook("flaky", "case $SERF_SELF_NAME in a|u) exit 1;; esac")
-    done = fleet.run("a", "deploy", "flaky", "-max-failures=1", "-format=json")
-    assert (done.returncode, states(done)) == (1, {"a": "failed", "b": "ok", "c": "ok", "u": "failed"})
+    fleet.hook("flaky", "case $SERF_SELF_NAME in a|d) exit 1;; esac")
+    done = fleet.run("a", "deploy", "flaky", TAGGED, "-max-failures=1", "-format=json")
+    assert (done.returncode, states(done)) == (1, {"a": "failed", "b": "ok", "c": "ok", "d": "failed"})
     assert json.loads(done.stdout)["ended"]
 
 
 def test_ctrl_c_lets_running_nodes_finish_and_prints_how_to_resume(fleet):
     release = fleet.block("slow")
-    command = fleet.spawn("a", "deploy", "slow", TAGGED)
+    command = fleet.spawn("a", "deploy", "slow", "-node=[abc]")
     fleet.wait_begun("slow", "a")
     command.send_signal(signal.SIGINT)
     assert any(line.startswith("Stopping") for line in iter(command.stdout.readline, ""))
@@ -114,15 +115,15 @@ def test_ctrl_c_lets_running_nodes_finish_and_prints_how_to_resume(fleet):
 
 def test_an_abort_from_another_host_ends_the_rollout_after_the_running_node(fleet):
     release = fleet.block("wrong")
-    command = fleet.spawn("a", "deploy", "wrong", "-format=json")
+    command = fleet.spawn("a", "deploy", "wrong", TAGGED, "-format=json")
     rollout = id_of(command.stderr.readline())
     fleet.wait_begun("wrong", "a")
     aborted = fleet.run("b", "-abort", rollout, "-format=json")
     assert (aborted.returncode, states(aborted)["a"]) == (0, "running")
-    assert "a still runs 'deploy'" in fleet.run("b", "deploy", "early").stderr
+    assert "a still runs 'deploy'" in fleet.run("b", "deploy", "early", TAGGED).stderr
     release.touch()
     done = finish(command)
-    assert (done.returncode, states(done)) == (1, {"a": "ok", "b": "skipped", "c": "skipped", "u": "skipped"})
+    assert (done.returncode, states(done)) == (1, {"a": "ok", "b": "skipped", "c": "skipped", "d": "skipped"})
     assert "has ended" in fleet.run("b", "-resume", rollout).stderr
     assert fleet.begun("wrong") == ["a"]
 
@@ -132,7 +133,12 @@ def test_a_terminal_gets_a_live_table_that_fits_it(fleet):
     reader, terminal = pty.openpty()
     fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", 6, 60, 0, 0))
     command = fleet.spawn(
-        "a", "deploy", "live", stdout=terminal, env={"TERM": "xterm", "NO_COLOR": "1", "LINES": "", "COLUMNS": ""}
+        "a",
+        "deploy",
+        "live",
+        TAGGED,
+        stdout=terminal,
+        env={"TERM": "xterm", "NO_COLOR": "1", "LINES": "", "COLUMNS": ""},
     )
     os.close(terminal)
     screen = ""
@@ -143,17 +149,19 @@ def test_a_terminal_gets_a_live_table_that_fits_it(fleet):
                 release.touch()
     assert finish(command).returncode == 0
     assert max(map(int, re.findall(r"\x1b\[(\d+)A", screen))) < 6
-    assert re.findall(r"(?m)^(\w) +ok ", screen.rpartition("\x1b[J")[2]) == ["a", "b", "c", "u"]
+    assert re.findall(r"(?m)^(\w) +ok ", screen.rpartition("\x1b[J")[2]) == ["a", "b", "c", "d"]
 
 
 @pytest.mark.smoke
 def test_a_dry_run_shows_the_plan_and_leaves_no_record(fleet):
     before = sorted(fleet.directory.glob("state-*/rollout-*"))
-    plan = json.loads(fleet.run("a", "deploy", "dry", "-dry-run", "-skip=b", "-canary=1", "-format=json").stdout)
+    plan = json.loads(
+        fleet.run("a", "deploy", "dry", TAGGED, "-dry-run", "-skip=b", "-canary=1", "-format=json").stdout
+    )
     assert [tuple(row.values()) for row in plan["nodes"]] == [
         (1, "a", True, True),
         (2, "c", False, True),
-        (3, "u", False, False),
+        (3, "d", False, True),
     ]
     assert sorted(fleet.directory.glob("state-*/rollout-*")) == before
 
@@ -161,7 +169,8 @@ def test_a_dry_run_shows_the_plan_and_leaves_no_record(fleet):
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        ("deplo", "no handler for rollout:deplo (did you mean deploy?)"),
+        ("deploy", "orchestration, which is not enabled on u"),
+        ("deplo -skip=u", "no handler for rollout:deplo (did you mean deploy?)"),
         ("deploy -paralel=2", "did you mean -parallel?"),
         ("deploy -tag role=web -tag role=db", "twice with the same key"),
         ("-resume 0123abcd -parallel=2", "-parallel cannot be used with -resume"),

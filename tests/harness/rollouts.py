@@ -7,7 +7,7 @@ import signal
 import subprocess
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -141,10 +141,11 @@ def survive_kill(fleet: Fleet, payload: str, victim: str, rng: random.Random, pa
 
     Assert that no node ran twice or was forgotten, and that the window held. Return the number of nodes in each state.
     """
-    nodes = sorted(fleet.agents)
+    nodes = sorted(node for node, agent in fleet.agents.items() if "-orchestration" in agent.command)
     fleet.hook(payload, "sleep 0.3")
-    via = rng.choice(nodes)
+    via = rng.choice(sorted(fleet.agents))
     words = ["deploy", payload, f"-parallel={parallel}", "-max-failures=100%", "-timeout=3s", "-format=json"]
+    words += [f"-node={node}" for node in nodes]
     with fleet.spawn(via, *words) as command:
         assert command.stderr is not None
         rollout = command.stderr.readline().split()[1].rstrip(":")
@@ -152,27 +153,24 @@ def survive_kill(fleet: Fleet, payload: str, victim: str, rng: random.Random, pa
         count = rng.randrange(len(nodes))
         eventually(lambda: len(fleet.begun(payload)) >= count, LIMIT_S, f"{count} nodes have begun")
         time.sleep(rng.uniform(0, 0.3))  # the random moment, not a wait for a condition
-        _kill(fleet, victim, [*reversed(fleet.begun(payload)), *nodes])
+        _kill(fleet, victim, (fleet.begun(payload) or nodes)[-1])
         command.kill()
-    via = rng.choice([node for node in nodes if node != via])
+    via = rng.choice([node for node in sorted(fleet.agents) if node != via])
     fleet.wait_alive()
     reported = states(fleet.run(via, "-resume", rollout, "-format=json"))
     begun, ended = Counter(fleet.begun(payload)), {line.node for line in fleet.trace(payload) if line.is_end}
     assert list(reported) == nodes
     for node, state in reported.items():
-        is_tagged = "-orchestration" in fleet.agents[node].command
         assert begun[node] <= 1, f"{node} ran {begun[node]} times in {rollout}"
-        assert state in {"ok", "interrupted" if is_tagged else "unknown"}, f"{node} is {state} in {rollout}"
+        assert state in {"ok", "interrupted"}, f"{node} is {state} in {rollout}"
         assert state != "ok" or node in ended, f"{node} is ok in {rollout}, but has not run"
     assert list(reported.values()).count("interrupted") <= (victim != "command")
-    assert list(reported.values()).count("unknown") <= parallel
     assert fleet.most_at_once(payload) <= parallel
     return Counter(reported.values())
 
 
-def _kill(fleet: Fleet, victim: str, candidates: Iterable[str]) -> None:
-    """Kill the worker or the agent of the first candidate that has `orchestration`."""
-    node = next(node for node in candidates if "-orchestration" in fleet.agents[node].command)
+def _kill(fleet: Fleet, victim: str, node: str) -> None:
+    """Kill the worker or the agent of a node."""
     if victim == "agent":
         fleet.restart(node)
     elif victim == "worker":

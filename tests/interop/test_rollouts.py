@@ -1,4 +1,4 @@
-"""Rollouts in a cluster with Serf agents, as targets and as the agent of the command, and under `kill -9`."""
+"""Rollouts in a cluster with Serf agents, which can only be the agent of the command, and under `kill -9`."""
 
 import base64
 import re
@@ -22,21 +22,20 @@ def start_fleet(launch, directory, kinds, **options):
     return fleet
 
 
-def test_a_serf_agent_drives_and_runs_an_encrypted_rollout_and_logs_nothing_about_it(launch, tmp_path):
+def test_a_serf_agent_drives_an_encrypted_rollout_and_logs_nothing_about_it(launch, tmp_path):
     key = base64.b64encode(bytes(range(32))).decode()
-    fleet = start_fleet(launch, tmp_path, ["tagged", "serf", "serf"], extra=[f"-encrypt={key}"])
+    fleet = start_fleet(launch, tmp_path, ["tagged", "serf", "tagged"], extra=[f"-encrypt={key}"])
     fleet.hook("v1", "[ $SERF_SELF_NAME != node00 ] || seq 5000")
     done = fleet.run("node01", "deploy", "v1", "-node=node0[02]", "-format=json")
     assert states(done) == {"node00": "ok", "node02": "ok"}
     output = fleet.run("node01", "-show", done.stderr.split()[1][:-1], "-output=node00").stdout
     assert output.startswith("1\n2\n")
     assert output.endswith("5000\nruns v1\n")
-    for node in ("node01", "node02"):
-        assert re.findall(r".*(?:\[WARN\]|\[ERR|_serfmp).*", fleet.agents[node].log()) == []
+    assert re.findall(r".*(?:\[WARN\]|\[ERR|_serfmp).*", fleet.agents["node01"].log()) == []
 
-    fleet.hook("v2", "exit 1")
-    failed = fleet.run("node00", "deploy", "v2", "-node=node0[12]", "-timeout=500ms", "-format=json")
-    assert (failed.returncode, states(failed)) == (1, {"node01": "unknown", "node02": "waiting"})
+    refused = fleet.run("node00", "deploy", "v2")
+    assert (refused.returncode, fleet.begun("v2")) == (2, [])
+    assert "-skip=node01" in refused.stderr
 
 
 @pytest.mark.long
@@ -50,4 +49,4 @@ def test_no_node_is_deployed_twice_or_forgotten_after_a_kill(launch, tmp_path, t
     counts = Counter()
     for number in range(rollouts):
         counts += survive_kill(fleet, f"v{number}", VICTIMS[number % 3], rng, parallel=2)
-    assert counts["ok"] >= rollouts * (tagged + serf - 3)
+    assert counts["ok"] >= rollouts * (tagged - 1)

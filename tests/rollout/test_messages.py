@@ -11,9 +11,6 @@ from serfmp.rollout.messages import (
     DETAIL_LIMIT,
     ClaimRun,
     EndRun,
-    Mark,
-    MarkRun,
-    NodeStatus,
     ShowRun,
     decode,
     decode_request,
@@ -39,9 +36,7 @@ def test_further_fields_of_a_later_version_are_ignored():
 @given(st.data())
 def test_a_damaged_message_is_read_or_raises_the_remote_error(data):
     plan = plan_for(make_world(["a"]), 0)
-    value = data.draw(
-        st.sampled_from([ClaimRun("0123abcd", 0, 1, b"x"), MarkRun("0123abcd", Mark(0, 1, NodeStatus()))])
-    )
+    value = data.draw(st.sampled_from([ClaimRun("0123abcd", 0, 1, b"x"), ShowRun("0123abcd", withdraw=True)]))
     for read, content in ((decode_request, encode(value)), (unpack_plan, pack_plan(plan)), (None, encode(plan))):
         at = data.draw(st.integers(0, len(content)))
         damaged = content[:at] + data.draw(st.binary(max_size=4)) + content[at + data.draw(st.integers(0, 3)) :]

@@ -6,19 +6,19 @@ import pytest
 
 from serfmp.errors import UserError
 from serfmp.rollout.cluster import KnownMember
-from serfmp.rollout.messages import TARGETS_LIMIT, UNTAGGED_LIMIT
-from serfmp.rollout.planning import RolloutOptions, check_skip, find_newcomers, find_warnings, make_plan
+from serfmp.rollout.messages import TARGETS_LIMIT
+from serfmp.rollout.planning import RolloutOptions, check_skip, find_newcomers, make_plan
 
 
-def member(name, status="alive", *, tagged=True, **tags):
-    return KnownMember(name=name, status=status, tags={**tags, **({"serfmp": "1"} if tagged else {})})
+def member(name, status="alive", **tags):
+    return KnownMember(name=name, status=status, tags={**tags, "serfmp": "1"})
 
 
 MEMBERS = [
     member("web2", role="web"),
     member("web10", role="web"),
     member("web1", role="web"),
-    member("old-web2", role="webmail", tagged=False),
+    member("old-web2", role="webmail"),
     member("db", role="db"),
     member("gone", "left", role="web"),
 ]
@@ -69,7 +69,6 @@ def test_a_share_is_rounded_down_but_a_window_never_to_zero(given, parallel, can
         ({"drain": float("nan")}, "Invalid -drain"),
         ({"gate": -1}, "Invalid -gate"),
         ({"reboot": True, "gate": 0}, "-reboot requires the health gate"),
-        ({"reboot": True}, "-reboot requires orchestration.*old-web2"),
         ({"nodes": ["web1", "wbe2"]}, r"'wbe2' does not match .* any member \(did you mean web2\?\)"),
         (
             {"nodes": ["web1|gone"]},
@@ -84,7 +83,6 @@ def test_a_share_is_rounded_down_but_a_window_never_to_zero(given, parallel, can
         ({"service": "web"}, "Unknown service 'web'; no member has any services"),
         ({"pause": True}, "add -canary=1"),
         ({"soak": 5, "canary": 1, "gate": 0}, "-soak requires the health gate"),
-        ({"restart": True}, "-restart requires orchestration.*old-web2"),
         ({"restart": True, "reboot": True}, "cannot be used with -reboot"),
     ],
 )
@@ -114,21 +112,10 @@ def test_matching_members_that_have_left_or_failed_are_named():
     assert plan(members, tags={"role": "web"}).absent == {"gone": "left", "web3": "failed"}
 
 
-def test_the_keeper_is_the_first_tagged_target_or_else_another_member():
-    assert plan(nodes=[".*web2"]).keeper == "web2"
-    assert plan(nodes=["old-web2"]).participants == ("db",)
-    assert plan(nodes=["web2"]).keeper == ""
-    alone = plan([member("serf", tagged=False)], drain=1)
-    assert alone.participants == ()
-    assert [text.rpartition(" ")[2] for text in find_warnings(alone)] == ["resumed", "serf"]
-
-
 def test_the_largest_cluster_fits_unless_its_names_are_random():
     assert plan([member(f"web-{n}.dc1.example.com") for n in range(TARGETS_LIMIT)]).task.size == TARGETS_LIMIT
     with pytest.raises(UserError, match="too large"):
         plan([member(Random(n).randbytes(16).hex()) for n in range(TARGETS_LIMIT)])
-    with pytest.raises(UserError, match=f"at most {UNTAGGED_LIMIT}"):
-        plan([member(str(n), tagged=False) for n in range(UNTAGGED_LIMIT + 1)])
 
 
 @pytest.mark.parametrize("keep", [False, True])

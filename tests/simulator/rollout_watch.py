@@ -7,7 +7,7 @@ from typing import Final
 
 from serfmp.model.services.instances import ServiceState
 from serfmp.rollout.driver.tracker import RolloutProgress
-from serfmp.rollout.messages import FAILURES, FINISHED, QUERY, VERDICT_OK, EndRun, StartRun, decode_request
+from serfmp.rollout.messages import FAILURES, FINISHED, VERDICT_OK, EndRun, StartRun, decode_request
 from serfmp.rollout.steps import RolloutQuery
 from tests.simulator.rollout_hosts import SimulatedCommand, SimulatedOrchestrationAgent, TrueRun
 
@@ -43,8 +43,8 @@ class DriverWatch:
         command.on_query = self._on_query
 
     def _on_query(self, query: RolloutQuery) -> None:
-        request = decode_request(query.payload) if query.name == QUERY else None
-        if request is None or isinstance(request, StartRun):
+        request = decode_request(query.payload)
+        if isinstance(request, StartRun):
             failed = [name for name in self._progress.counted if self._progress.status(name).state in FAILURES]
             self._require(len(failed) <= self._plan.max_failures, f"budget: a start is sent after {failed}")
             self._require(not self._command.is_interrupted, "budget: a start is sent after Ctrl-C")
@@ -70,7 +70,7 @@ class DriverWatch:
         is_later = len(canaries) == plan.canary > 0 and node in order[order.index(canaries[-1]) + 1 :]
         if self._is_first and is_later:
             self._require(not task.pause, f"soak: {node} is started without the pause")
-            passed = [self._truth(name).passed_at for name in canaries if name not in plan.untagged]
+            passed = [self._truth(name).passed_at for name in canaries]
             soaked = self._world.scheduler.now - max(passed, default=0.0)
             is_soaked = not task.soak or soaked >= task.soak * CLOCK_ERROR
             self._require(is_soaked, f"soak: {node} is started after {soaked:.1f} s")

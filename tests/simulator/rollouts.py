@@ -7,7 +7,7 @@ the faults end, and one operator cleans up. Throughout, these must hold, judged 
 - once: no node runs twice for one ID
 - window: at most `parallel` nodes are busy, and all canaries are ok before another node starts
 - budget: a command that knows of too many failures starts nothing; failures exceed the limit by at most `parallel`
-- alone: two rollouts never run at the same time if they share a target that has orchestration enabled
+- alone: two rollouts never run at the same time if they share a target
 - report: reported states are true, and a failed run leaves its node drained
 - free: ending a rollout frees its name, and a rollout that has ended on any node blocks no new one
 - serving: targets that are out of service go first, and no deploy takes down a service's last healthy instance
@@ -50,7 +50,6 @@ from tests.simulator.rollout_hosts import (
     RolloutWorld,
     SimulatedCommand,
     SimulatedOrchestrationAgent,
-    SimulatedTarget,
 )
 from tests.simulator.rollout_watch import CLOCK_ERROR, DriverWatch
 
@@ -79,13 +78,12 @@ class RolloutHistory:
         conditions = Conditions(longest=0.3, loss=loss, duplicate=0.1, straggle=0.1, latest=3.0)
         self._network = Network(rng, conditions, scheduler)
         self._world = world = RolloutWorld(rng, scheduler, self._network, self._on_start, rng.choice((0.0, 0.0, 0.2)))
-        self._tagged = [
+        self._agents = [
             SimulatedOrchestrationAgent(world, f"{rng.randrange(100):02}-t{n}") for n in range(rng.randint(2, 7))
         ]
-        untagged = [SimulatedTarget(world, f"{rng.randrange(100):02}-s{n}") for n in range(rng.choice((0, 0, 2, 4)))]
         world.on_end, world.relapse_rate = self._on_end, rng.choice((0.0, 0.0, 0.4))
-        world.nodes = {node.name: node for node in (*self._tagged, *untagged)}
-        for node in self._tagged:
+        world.nodes = {node.name: node for node in self._agents}
+        for node in self._agents:
             node.offers = rng.choice((("web",), ("web",), ("web", "cache"), ()))
             node.healthy_at = math.inf if node.offers == ("web",) and not rng.randrange(4) else 0.0
         self._plans: dict[str, RolloutPlan] = {}
@@ -124,7 +122,7 @@ class RolloutHistory:
         return self.counts
 
     def _clean_up(self) -> None:
-        for node in self._tagged:
+        for node in self._agents:
             polled = [rollout for rollout in node.ended if self._holds(rollout, node)]
             self._require(not polled, f"free: {node.name} holds {polled}, although it has confirmed their end")
         for rollout in list(self._plans):
@@ -150,7 +148,7 @@ class RolloutHistory:
         """Deploy while one node is terminated before its turn, and another leaves after its run."""
         rng, nodes = self._rng, self._world.nodes
         self._pass(15)
-        lost, *others = rng.sample(self._tagged, len(self._tagged))
+        lost, *others = rng.sample(self._agents, len(self._agents))
         canary = rng.randrange(2)
         # Not by -tag, which would refuse to take the last instance.
         options = RolloutOptions(nodes=[r".*-t\d+"], canary=canary, soak=rng.choice((0, 5)), timeout=TIMEOUT, gate=20)
@@ -178,7 +176,7 @@ class RolloutHistory:
             node.has_left = leaves
 
     def _has_ended(self, rollout: str) -> bool:
-        return any(rollout in node.files and not self._holds(rollout, node) for node in self._tagged)
+        return any(rollout in node.files and not self._holds(rollout, node) for node in self._agents)
 
     def _holds(self, rollout: str, node: SimulatedOrchestrationAgent) -> bool:
         return rollout in node.files and not decode(node.files[rollout], StoredRun).is_ended
@@ -204,9 +202,9 @@ class RolloutHistory:
         command.drive(procedure, lambda: self._check_report(progress))
 
     def _choose_options(self) -> RolloutOptions:
-        rng, is_tagged = self._rng, len(self._world.nodes) == len(self._tagged)
-        canary, gate = rng.choice((0, 0, 1, 2)), 20.0 if is_tagged else rng.choice((0.0, 20.0))
-        ending = rng.choice(("", "", "", "", "reboot", "restart")) if is_tagged else ""
+        rng = self._rng
+        canary, gate = rng.choice((0, 0, 1, 2)), rng.choice((0.0, 20.0, 20.0, 20.0))
+        ending = rng.choice(("", "", "", "", "reboot", "restart")) if gate else ""
         return RolloutOptions(
             parallel=rng.choice((1, 2, 2, 3, "50%")),
             canary=canary,
@@ -216,7 +214,7 @@ class RolloutHistory:
             gate=gate,
             reboot=ending == "reboot",
             restart=ending == "restart",
-            service="web" if is_tagged and all(node.offers for node in self._tagged) and rng.randrange(2) else "",
+            service="web" if all(node.offers for node in self._agents) and rng.randrange(2) else "",
             soak=rng.choice((0.0, 20.0) if canary else (0.0, 0.0, 0.0, 2.0)) if gate else 0.0,
             pause=bool(canary) and not rng.randrange(4),
         )
@@ -243,7 +241,7 @@ class RolloutHistory:
 
         def procedure() -> Procedure[None]:
             if (yield from procedures.abort(progress, kill=kill)):
-                started = {node.name for node in self._tagged if self._has_started(rollout, node)}
+                started = {node.name for node in self._agents if self._has_started(rollout, node)}
                 self._scheduler.after(10, lambda: self._check_abort(rollout, started))
 
         self._command(f"aborts {rollout}").drive(procedure(), lambda: self._check_report(progress))
@@ -276,7 +274,7 @@ class RolloutHistory:
             self._scheduler.after(self._rng.choice((0.05, 3.0, 25.0)), lambda: node.restart(reboots=reboots))
 
     def _leave(self) -> None:
-        node = self._rng.choice(self._tagged)
+        node = self._rng.choice(self._agents)
         if node.is_up:
             self._say(f"removes {node.name}, which leaves")
             self._troubled.add(node.name)
@@ -289,9 +287,9 @@ class RolloutHistory:
 
         The node may restart with another node's records, like a cloned machine.
         """
-        started = [node for node in self._tagged if node.is_up and self._has_started(FIRST_ID, node)]
+        started = [node for node in self._agents if node.is_up and self._has_started(FIRST_ID, node)]
         if not self._wiped and len(self._plans) == 1 and started:
-            node, original = self._rng.choice(started), self._rng.choice(self._tagged)
+            node, original = self._rng.choice(started), self._rng.choice(self._agents)
             self._say(f"wipes the disk of {node.name}, and copies that of {original.name}")
             self._wiped.add(node.name)
             self._troubled.add(node.name)
@@ -312,7 +310,7 @@ class RolloutHistory:
         self._scheduler.after(self._rng.uniform(1, 40), self._network.heal)
 
     def _fill_disk(self) -> None:
-        node = self._rng.choice(self._tagged)
+        node = self._rng.choice(self._agents)
         self._say(f"fills or freezes the disk of {node.name}")
         self._troubled.add(node.name)
         node.disk_error, node.disk_delay = self._rng.choice(
@@ -325,7 +323,7 @@ class RolloutHistory:
         self._scheduler.after(self._rng.uniform(1, 15), repair)
 
     def _set_clock(self) -> None:
-        host = self._rng.choice([*self._tagged, *self._commands])
+        host = self._rng.choice([*self._agents, *self._commands])
         self._say(f"sets the clock of {host.name}")
         host.wall_offset += self._rng.uniform(-1e6, 1e6)
 
@@ -336,13 +334,12 @@ class RolloutHistory:
         plan, world = self._plans[rollout], self._world
         self._require(not world.truth(rollout, node).handler_runs, f"once: {node} runs again for {rollout}")
         for (other, name), run in world.runs.items():
-            # An abort frees the nodes that are idle, and cannot hold back a query for a Serf agent that is on its way.
+            # An abort frees the nodes that are idle.
             if run.is_busy and other != rollout and not self._wiped:
                 is_given_up = self._is_given_up(other, name) or self._is_given_up(rollout, node)
-                shared = set(plan.targets).intersection(self._plans[other].targets).difference(plan.untagged)
+                shared = set(plan.targets).intersection(self._plans[other].targets)
                 is_excused = {other, rollout} & self._aborted or is_given_up or not shared
-                is_same = name == node and node not in plan.untagged
-                self._require(bool(is_excused) and not is_same, f"alone: {rollout} starts while {name} runs {other}")
+                self._require(bool(is_excused) and name != node, f"alone: {rollout} starts while {name} runs {other}")
         if self._is_given_up(rollout, node):
             return
         counted = [name for name in plan.targets if name == node or not self._is_given_up(rollout, name)]
@@ -379,13 +376,13 @@ class RolloutHistory:
 
     def _find_idle(self, plan: RolloutPlan) -> set[str]:
         """Return the targets that get no traffic while others do. Empty if the rollout skips health checks."""
-        serving = {one.name for one in self._tagged if one.tags.get("svc.web") == "80"}.intersection(plan.targets)
+        serving = {one.name for one in self._agents if one.tags.get("svc.web") == "80"}.intersection(plan.targets)
         return set(plan.targets) - serving if serving and plan.task.gate else set()
 
     def _check_order(self, plan: RolloutPlan) -> None:
         down = {
             node.name
-            for node in self._tagged
+            for node in self._agents
             if (node.is_drained and node.offers) or any(plan.task.service in {"", name} for name in node.failing())
         }
         flags = [name not in down for name in plan.targets]
@@ -416,7 +413,7 @@ class RolloutHistory:
         return rollout in node.files and decode(node.files[rollout], StoredRun).state is not RunState.WAITING
 
     def _check_abort(self, rollout: str, started: set[str]) -> None:
-        late = [node.name for node in self._tagged if node.name not in started and self._has_started(rollout, node)]
+        late = [node.name for node in self._agents if node.name not in started and self._has_started(rollout, node)]
         self._require(not late, f"report: {late} started for {rollout} after all had confirmed its end")
 
     def _check_report(self, progress: RolloutProgress) -> None:
@@ -425,7 +422,7 @@ class RolloutHistory:
         self.counts[f"outcome {report.outcome}"] += 1
         self.counts[f"status {report.status}"] += 1
         for name, status in report.nodes.items():
-            run, is_tagged = self._world.truth(rollout, name), name not in progress.untagged
+            run = self._world.truth(rollout, name)
             is_true = True
             if status.state is RunState.OK:
                 is_true = self._may_be_ok(rollout, name)
@@ -438,15 +435,13 @@ class RolloutHistory:
                 is_true = run.has_failed or len(self._plans) > 1 or bool(progress.targets[name].judged)
             elif status.state in FINISHED and status.state is not RunState.UNKNOWN:
                 is_drained = run.is_drained or not progress.plan.task.drain or status.state is RunState.INTERRUPTED
-                is_true = not is_tagged or (
-                    not run.is_busy and (run.has_failed or progress.plan.task.reboot) and is_drained
-                )
+                is_true = not run.is_busy and (run.has_failed or progress.plan.task.reboot) and is_drained
             elif (
                 status.state is RunState.SKIPPED
                 and progress.targets[name].phase is not Phase.ABSENT
-                and progress.recorder(name) in progress.ended
+                and name in progress.ended
             ):
-                is_true = not run.handler_runs or progress.recorder(name) in self._wiped
+                is_true = not run.handler_runs or name in self._wiped
             self._require(is_true, f"report: {name} is {status.state} in {rollout}, but {run}")
 
     # --- time and story -----------------------------------------------------------------------------------------------

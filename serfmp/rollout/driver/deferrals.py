@@ -99,7 +99,7 @@ class Deferrals:
         unclaimed = sorted(name for name in deferred if not progress.targets[name].is_claimed)
         watched = {*deferred, *progress.conflicts, *view.find_drained(progress.counted)}
         show = ShowRun(rollout, driver_timeout=DRIVER_TIMEOUT)
-        for batch in in_batches(show, sorted(watched.difference(busy, unclaimed, progress.untagged))):
+        for batch in in_batches(show, sorted(watched.difference(busy, unclaimed))):
             yield ask(show, batch, self._on_reply)
 
         def on_claim(node: str, reply: Reply) -> None:

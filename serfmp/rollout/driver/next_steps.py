@@ -33,8 +33,6 @@ def advise(report: RolloutReport, *, is_resume: bool = False, skip: Sequence[str
     If the user ran `-resume` (`is_resume`), the suggestion to continue keeps their `-skip` and `-force` flags.
     """
     plan = report.plan
-    if not plan.participants:
-        return []
     failed = [name for name, status in report.nodes.items() if status.state in FAILURES]
     with_output = [name for name in failed if report.nodes[name].code is not None] + find_hung(report)
     advice = []
@@ -78,9 +76,9 @@ def find_remedies(report: RolloutReport, kept: KeptRelease | None, members: Sequ
         return Advice()
     plan = report.plan
     found = yield from remedies.find_advice(report, kept, members)
-    if found.remedies or kept or plan.rollback or not plan.participants:
+    if found.remedies or kept or plan.rollback:
         return found
-    # Targets without orchestration do not say what they ran. The very first deploy has nothing to go back to.
+    # The targets may be down, or have forgotten what they ran. The very first deploy has nothing to go back to.
     summaries, _ = yield from status_queries.list_all(orchestration_members(members))
     named = [one.task for one in summaries if one.task.name == plan.task.name]
     is_newest = bool(named) and named[-1].id == plan.task.id

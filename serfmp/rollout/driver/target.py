@@ -35,9 +35,7 @@ class Target:
     reason: str = ""
     """Why the target was postponed or left out: a phrase such as "is not responding", or a member status ("left")."""
     stored: NodeStatus = field(default_factory=NodeStatus)
-    """The latest status reported by the target, or by the node that stores its status."""
-    observed: NodeStatus | None = None
-    """The status that this command determined for a target with orchestration disabled."""
+    """The latest status reported by the target."""
     judged: NodeStatus | None = None
     """A failure that the rollout command detected itself, such as the host vanishing."""
     conflict: str = ""
@@ -73,8 +71,7 @@ class Target:
     @property
     def status(self) -> NodeStatus:
         """The status of the target's run, combining its reports with the driver's own observations."""
-        reported = self.observed or self.stored
-        return reported if reported.state in FAILURES else self.judged or reported
+        return self.stored if self.stored.state in FAILURES else self.judged or self.stored
 
     def update(self, status: NodeStatus) -> None:
         """Store a reported status, unless a newer version has already arrived."""

@@ -17,6 +17,7 @@ from serfmp.process import frames
 from serfmp.process.table_copy import TableCopy
 from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.kept import KeptRelease, read_releases
+from serfmp.rollout.messages import QUERY
 from serfmp.rollout.node.catch_up import CatchUp
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ class KeptReleases:
         """Apply a membership update, or deliver a query response to its callback."""
         match frame:
             case frames.QueryUpdate() if frame.kind == "response" and frame.number in self._queries:
-                self._queries[frame.number].on_answer(frame.node, frame.payload, False)
+                self._queries[frame.number].on_answer(frame.node, frame.payload)
             case frames.MemberRow(member):
                 self._set(member)
                 if member.name == self._child.config.node:
@@ -120,7 +121,7 @@ class KeptReleases:
 
     def send(self, query: RolloutQuery) -> None:
         """Send a query to other nodes. Send errors are ignored, because the caller repeats unanswered queries."""
-        request = QueryRequest(query.name, query.payload, query.nodes, ORCHESTRATION_FILTER, False, 0, query.timeout)
+        request = QueryRequest(QUERY, query.payload, query.nodes, ORCHESTRATION_FILTER, False, 0, query.timeout)
         number = self._detector.ask(request, lambda _start, _error: None)
         self._queries[number] = query
         self._child.loop.call_later(query.timeout, lambda: self._end_query(number))

@@ -38,7 +38,7 @@ def cluster(tmp_path_factory):
         fleet = Fleet(launch, path / "fleet")
         directory = Directory(fleet.add, loopback, "web1", extra=[f"-config-file={path}/a.json"])
         fleet.add("web2")
-        fleet.add("web3", "untagged")
+        fleet.add("web3")
         fleet.wait_alive()
         yield directory, fleet
 
@@ -220,7 +220,7 @@ def test_a_rollout_is_shown_while_it_runs_when_it_has_stopped_and_at_its_end(dir
     try:
         rollout = wait_for("running", {"ok": 1, "running": 1, "waiting": 1})
         assert (rollout["name"], rollout["payload"], rollout["origin"], rollout["size"]) == ("deploy", "v2", "web2", 3)
-        assert rollout["states"] == {"ok": 1, "running": 1}, "a node without orchestration has no record yet"
+        assert rollout["states"] == {"ok": 1, "running": 1, "waiting": 1}
         wait_nodes("ok", "running", "waiting")
     finally:
         release.touch()

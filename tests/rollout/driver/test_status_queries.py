@@ -48,7 +48,7 @@ def test_a_survey_asks_a_bounded_number_at_a_time_and_only_nodes_that_have_not_r
         for query, node in pending:
             # One node never responds, and every tenth loses its first response.
             if node != "web0500" and (asked[node] > 1 or not node.endswith("7")):
-                query.on_answer(node, encode(Reply()), False)
+                query.on_answer(node, encode(Reply()))
         pending = [(query, node) for query in driver.poll(tick / 10) for node in query.nodes]
         assert len(pending) <= SURVEY_WINDOW
         asked.update(node for _, node in pending)

@@ -1,44 +1,73 @@
-"""Targets without orchestration, which run their handler for every query that they get."""
+"""Agents without orchestration, on which no rollout runs."""
 
+import msgpack
 import pytest
+from msgspec.structs import replace
 
-from serfmp.rollout.driver import procedures
-from tests.rollout.world import Operator, make_world, plan_for, states
-
-ID = "00000001"
-
-
-def start(tagged):
-    """Return an operator of these tagged nodes and the untagged x and y, and a plan for the latter."""
-    operator = Operator("")
-    operator.world = make_world(tagged, "xy")
-    operator.nodes = operator.world.nodes
-    # A simulated agent of Serf finds the rollout of a run in its payload.
-    return operator, plan_for(operator.world, 1, payload=ID.encode(), nodes=["x|y"], timeout=20)
+from serfmp.errors import UserError
+from serfmp.rollout.driver import procedures, rollback, status_queries
+from serfmp.rollout.driver.tracker import RolloutProgress
+from serfmp.rollout.messages import NodeStatus, decode, encode, pack_plan
+from serfmp.rollout.node.run_store import StoredRun
+from serfmp.rollout.planning import RolloutOptions, make_plan
+from tests.rollout.world import Operator, claim, plan_for, states
+from tests.simulator.rollout_hosts import SimulatedTarget
 
 
-def runs(operator):
-    return [operator.world.truth(ID, node).handler_runs for node in "xy"]
+@pytest.fixture
+def operator():
+    operator = Operator("ab")
+    operator.world.on_start = lambda _rollout, node: operator.starts.append((node, 0))
+    operator.nodes["x"] = SimulatedTarget(operator.world, "x")
+    return operator
 
 
-@pytest.mark.parametrize("tagged", ["a", ""])
-def test_each_target_runs_once_with_or_without_a_keeper(tagged):
-    operator, plan = start(tagged)
-    report = operator.finish(operator.launch(plan, procedures.begin))
-    assert (states(report), runs(operator)) == ("x:ok y:ok", [1, 1])
+def plan_rollback(operator, **options):
+    members = operator.world.members()
+    plan = make_plan("00000001", "deploy", b"v1", RolloutOptions(**options), members, "a", 0.0, is_rollback=True)
+    return rollback.convert(plan, options, None)
 
 
-def test_a_silent_target_is_unknown_and_is_not_asked_again():
-    operator, plan = start("a")
-    operator.world.failure_rate = 1.0
-    report = operator.finish(operator.launch(plan, procedures.begin))
-    assert states(report) == states(operator.resume(report)) == "x:unknown y:waiting"
-    assert runs(operator) == [1, 0]
+def plan_with_keeper(operator):
+    """Return the plan that 2.0.0 makes for all three hosts."""
+    plan = plan_for(operator.world, 1, skip=["x"])
+    task = replace(plan.task, size=3)
+    return replace(plan, task=task, targets=("a", "b", "x"), untagged=("x",), keeper="a", left_out=())
 
 
-def test_a_second_driver_sends_no_second_query():
-    operator, plan = start("a")
-    operator.launch(plan, procedures.begin)
-    operator.wait(lambda: runs(operator)[0])
-    report = operator.finish(operator.launch(plan, procedures.resume))
-    assert (states(report), runs(operator)) == ("x:ok y:ok", [1, 1])
+def test_the_refusal_names_each_way_on(operator):
+    with pytest.raises(UserError, match=r"orchestration.* on x\b.*query -summary deploy.*-skip=x"):
+        plan_for(operator.world, 1)
+    assert states(operator.roll(skip=["x"])) == "a:ok b:ok"
+
+
+def test_a_rollback_passes_over_them(operator):
+    report = operator.finish(operator.launch(plan_rollback(operator), procedures.begin))
+    assert states(report) == "a:ok b:ok x:skipped"
+    assert report.problems == ("not rolled back: x",)
+    assert "orchestration" in report.nodes["x"].detail
+
+
+def test_a_rollback_without_another_target_is_refused(operator):
+    with pytest.raises(UserError, match="orchestration"):
+        plan_rollback(operator, nodes=["x"])
+
+
+def test_a_node_refuses_to_track_them_for_an_older_command(operator):
+    assert claim(operator.world, plan_with_keeper(operator)).error.endswith("-skip=x")
+
+
+def test_a_stored_rollout_that_includes_them_is_shown_and_resumed_without_them(operator):
+    plan, marks = plan_with_keeper(operator), [[2, 7, ["running", 1, None, 1.7e9, 0.0, ""]]]
+    for name in "ab":
+        record = msgpack.unpackb(encode(StoredRun(plan.task.id, 1, plan.task, pack_plan(plan), NodeStatus())))
+        record[5] = marks
+        operator.nodes[name].files[plan.task.id] = msgpack.packb(record)
+        operator.nodes[name].restart()
+    shown = RolloutProgress(plan)
+    operator.inquire(status_queries.refresh(shown, plan.participants))
+    assert states(shown.report()) == "a:waiting b:waiting x:unknown"
+    operator.resume(shown.report())
+    assert operator.started() == ""
+    assert operator.resume(shown.report(), skip=["x"]).outcome == "ok"
+    assert list(decode(operator.nodes["a"].files[plan.task.id], StoredRun).marks) == marks

@@ -152,11 +152,11 @@ def test_an_agent_without_handlers_answers_also_invalid_requests(fleet):
     assert decode(answer.payload, Reply).error.startswith("received an invalid rollout message")
 
 
-def test_without_orchestration_a_rollout_warns_and_other_commands_name_the_setting(fleet):
+def test_without_orchestration_all_commands_name_the_setting(fleet):
     fleet.add("a", "untagged")
     done = fleet.run("a", "deploy", "v1", "-force")
-    assert (done.returncode, fleet.begun("v1")) == (0, ["a"])
-    assert "cannot be resumed" in done.stderr
+    assert (done.returncode, fleet.begun("v1")) == (2, [])
+    assert "requires orchestration" in done.stderr
     assert "start the agents with -orchestration" in fleet.run("a", "-list").stderr
 
 

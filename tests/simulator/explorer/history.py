@@ -400,7 +400,17 @@ class History:
         try:
             options = rollback.make_options(given, kept, members) if is_rollback else RolloutOptions(**given)
             rollout, follows = f"{next(self._ids):08x}", kept.serial if kept else 0
-            plan = make_plan(rollout, name, payload, options, members, home, self._clock.now, follows=follows)
+            plan = make_plan(
+                rollout,
+                name,
+                payload,
+                options,
+                members,
+                home,
+                self._clock.now,
+                follows=follows,
+                is_rollback=is_rollback,
+            )
         except UserError as refusal:
             self._say(f"refused: {refusal}")
             return None
