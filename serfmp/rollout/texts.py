@@ -54,6 +54,11 @@ def refuse_untagged(nodes: Collection[str], name: str) -> str:
     )
 
 
+def describe_listed(nodes: Collection[str], reason: str) -> str:
+    """Return the statement that these hosts are not drained, for a `reason` as in `RolloutPlan.listed`."""
+    return f"Still listed while the handler runs ({reason}): {names(nodes)}"
+
+
 def filter_flags(nodes: Sequence[str], tags: Mapping[str, str], service: str) -> list[str]:
     """Return the -node, -tag and -service flags for these filters."""
     flags = [*(f"-node={node}" for node in nodes), *(f"-tag={key}={value}" for key, value in tags.items())]

@@ -102,7 +102,7 @@ def test_a_drained_host_that_does_not_return_from_its_reboot_stops_the_rollout(f
     operator = Operator("abc")
     broken = operator.nodes["c"]
     broken.is_drained, broken.run = True, lambda _task, _on_end: end(broken, has_left=True)
-    report = operator.roll(**{flag: True})
+    report = operator.roll(drain=0, **{flag: True})
     assert (report.outcome, operator.started()) == ("failed", "")
 
 

@@ -9,7 +9,8 @@ The code calls a scenario a *setup*, a moment at which a fault can be injected a
 These rules are checked against what the hosts really do, not what the rollout command believes:
 
 - serving: no drain or handler begins on the last serving host, once the others' outage has had time to become known
-- listed: without -drain, no deploy of a -service restarts a listed instance while another host serves
+- listed: no instance restarts while listed, unless the plan said so. If its substitute fails later, the command says so
+- question: no rollback, and no deploy after a crash, is refused for lack of -drain. Otherwise the operator adds it
 - desired: after a deploy that is `ok`, new hosts do not install another release
 - verdict: a command is `ok` only if every live host of the service has started its release, and is not drained
 - advice: a deploy that has changed a host and does not finish suggests the rollback to the good release first

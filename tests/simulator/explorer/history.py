@@ -29,6 +29,7 @@ from tests.simulator.explorer.setups import (
     Complication,
     Fault,
     Incident,
+    Layout,
     Recovery,
     Release,
     Setup,
@@ -76,6 +77,7 @@ class History:
         """Times at which a replay could inject one more fault. Scenarios that test recovery omit the deploy itself."""
         rng, self._clock = Random(1), Scheduler()
         self._world = world = AppWorld(rng, self._clock, Network(rng, Conditions(), self._clock), lambda *_: None, 0.0)
+        world.layout = setup.layout
         self._nodes = {
             name: AppHost(world, name, self, is_web=name != BALANCER, registers=setup.registers) for name in setup.fleet
         }
@@ -377,7 +379,8 @@ class History:
 
     def _find_options(self) -> dict[str, Any]:
         flags = self.setup.flags.split()
-        given: dict[str, Any] = {"tags": {"role": SERVICE}} if "-tag" in flags else {"service": SERVICE}
+        given: dict[str, Any] = {"tags": {"role": SERVICE}} if "-tag" in flags else {}
+        given |= {"service": SERVICE} if "-service" in flags else {}
         given |= ({"drain": DRAIN} if "-drain" in flags else {}) | ({"keep": True} if "-keep" in flags else {})
         return given | {"timeout": 60.0, "gate": GATE, "parallel": 2 if "-parallel" in flags else 1}
 
@@ -385,7 +388,10 @@ class History:
         return self._begin(Line(payload, self._find_options() | options), name)
 
     def _roll_back(self, payload: bytes = GOOD) -> AppCommand | None:
-        return self._begin(Line(payload, {} if NAME in self._home.releases else self._find_options(), is_rollback=True))
+        options = {} if NAME in self._home.releases else {"nodes": [".*"]} | self._find_options()
+        if options.keys() & {"tags", "service"}:
+            del options["nodes"]
+        return self._begin(Line(payload, options, is_rollback=True))
 
     def _begin(self, line: Line, name: str = NAME) -> AppCommand | None:
         """Plan and start a rollout as `serfmp.client.rollouts` does. Return None if planning fails."""
@@ -413,7 +419,11 @@ class History:
             )
         except UserError as refusal:
             self._say(f"refused: {refusal}")
-            return None
+            if "add -drain=" not in str(refusal):
+                return None
+            if is_rollback or any(host.is_up and not host.is_stopped and not host.is_running for host in self._hosts):
+                self._add_violation("question: a repair is held up")
+            return self._begin(line._replace(options={**given, "drain": DRAIN}), name)
         if is_rollback:
             plan = rollback.convert(plan, given, kept)
         elif kept and options.keep is None:
@@ -510,13 +520,28 @@ class History:
                 self._add_violation("safe: the remedy causes an outage")
 
     def on_handler(self, host: AppHost, task: RolloutTask) -> None:
-        """Record a violation if a `-service` rollout restarts a listed or a deliberately stopped application."""
-        has_substitute = any(other.serves for other in self._hosts if other is not host)
-        is_forced = self._main is not None and self._main.progress.force
-        if task.is_drain_default and host.serves and has_substitute and not (is_forced or task.catches_up):
+        """Record a violation if a rollout restarts a deliberately stopped application, or silently a listed one."""
+        if host.serves and not self._may_stay_listed(host, task):
             self._add_violation("listed: the handler restarts a listed instance")
         if host.is_stopped and task.service:
             self._add_violation("stopped: the application is installed again")
+
+    def _may_stay_listed(self, host: AppHost, task: RolloutTask) -> bool:
+        others = [other for other in self._hosts if other is not host]
+        if task.catches_up:  # it has no plan, and cannot ask
+            is_labeled = self.setup.layout in {Layout.RELEASE_TAGS, Layout.LONE_SERVICE, Layout.JOB}
+            return is_labeled or not any(self._has_served(other) for other in others if other.role == host.role)
+        commands = [command.progress for command in self._commands if command.progress.plan.task.id == task.id]
+        if commands[0].plan.listed_reasons.get(host.name) or commands[-1].force:
+            return True
+        # The substitute has failed since the plan was made. The command must say so before the handler runs.
+        is_lost = not any(self._has_served(other) for other in others if other.role == host.role)
+        is_announced = any(re.search(f"listed.*: {host.name}$", text) for one in commands for text in one.warnings)
+        return is_lost and is_announced
+
+    def _has_served(self, host: AppHost) -> bool:
+        """Return whether a host has been serving for long enough that every agent knows it."""
+        return host.serves and self._clock.now >= host.last_out + ANNOUNCE_TIME
 
     def _check_verdict(self, command: AppCommand) -> None:
         report, task = command.progress.report(), command.progress.plan.task
@@ -582,6 +607,7 @@ class History:
         end = self._clock.now + seconds
         while not is_done() and self._clock.step(end):
             for host in self._hosts:
+                host.last_out = host.last_out if host.serves else self._clock.now
                 host.out_since = math.inf if host.serves else min(host.out_since, self._clock.now)
 
     def _settle(self) -> None:

@@ -48,6 +48,24 @@ class Complication(StrEnum):
     """An unrelated rollout, named `config`, failed on the first host and was aborted. That host is still drained."""
 
 
+class Layout(StrEnum):
+    """The instance tags and further services of the hosts."""
+
+    PLAIN = ""
+    OWN_TAGS = "own tags"
+    """Each instance has a tag of its own, as `primary` or `az-1`."""
+    ZONES = "zones"
+    """`a` and `b` share a tag, and the other hosts share another."""
+    RELEASE_TAGS = "release tags"
+    """Each instance has its release as a tag, in a form that does not look like a version."""
+    EXPORTER = "exporter"
+    """Every host has a second service, including the load balancer."""
+    LONE_SERVICE = "lone service"
+    """`a` has the only instance of a second service."""
+    JOB = "job"
+    """A batch job is registered on `a` for the first half of each minute."""
+
+
 class Recovery(StrEnum):
     """A recovery action that the operator takes after the deploy."""
 
@@ -128,6 +146,7 @@ class Setup:
     recoveries: tuple[Recovery, ...] = ()
     declares: bool = False
     """Whether hosts list their self-registering application in `expected_services`."""
+    layout: Layout = Layout.PLAIN
 
     @property
     def home(self) -> str:
@@ -136,6 +155,6 @@ class Setup:
 
     def __str__(self) -> str:
         """Return a description on one line."""
-        fleet, registers, *others, recoveries, declares = astuple(self)
+        fleet, registers, *others, recoveries, declares, layout = astuple(self)
         kind = "declared" if declares else "registered" if registers else "configured"
-        return ", ".join(filter(None, [fleet, kind, *others, "+".join(recoveries)]))
+        return ", ".join(filter(None, [fleet, kind, layout, *others, "+".join(recoveries)]))

@@ -15,6 +15,7 @@ from tests.simulator.explorer.setups import (
     Complication,
     Fault,
     Incident,
+    Layout,
     Recovery,
     Release,
     Setup,
@@ -170,6 +171,38 @@ SUITES: Final[Mapping[str, Suite]] = {
             Setup("abc", flags="-service -drain -parallel"),
             Setup(complication=Complication.UNDRAINED),
             Setup(flags="-service", release=Release.MISTYPED),
+        ],
+        (*_REMOTE_FAULTS, *_HOST_FAULTS, *_COMMAND_FAULTS),
+    ),
+    # Each way to select hosts without -drain, for each layout of tags and services, with a bad release and its remedy.
+    "layouts": Suite(
+        [
+            Setup(fleet, registers, flags, release, complication, recoveries, layout=layout)
+            for layout in Layout
+            for fleet, registers, flags, (release, complication), recoveries in product(
+                ("abcdl",) if layout is Layout.ZONES else ("abl", "abcdl"),
+                _BOTH,
+                ("", "-tag", "-service", "-keep"),
+                (
+                    *product((Release.WORKS, Release.DOES_NOT_START, Release.CRASHES_EVERYWHERE), [Complication.NONE]),
+                    (Release.WORKS, Complication.ABORT),
+                ),
+                ((Recovery.ADVICE,), (Recovery.FIX,)),
+            )
+        ]
+    ),
+    # A fault at each step of a deploy without -drain.
+    "defaults": Suite(
+        [
+            Setup(flags=""),
+            Setup(registers=True, flags="-tag"),
+            Setup(flags="-service", complication=Complication.STOPPED),
+            Setup(flags="-service", layout=Layout.OWN_TAGS),
+            Setup("abcd", flags="-service -parallel", layout=Layout.ZONES),
+            Setup("abc", True, "-service", layout=Layout.RELEASE_TAGS),
+            Setup(flags="", layout=Layout.EXPORTER),
+            Setup(flags="-tag", layout=Layout.LONE_SERVICE),
+            Setup(flags="-service", layout=Layout.JOB),
         ],
         (*_REMOTE_FAULTS, *_HOST_FAULTS, *_COMMAND_FAULTS),
     ),

@@ -1,0 +1,97 @@
+"""Which hosts the default drain leaves listed, and when the operator must choose."""
+
+import pytest
+
+from serfmp.errors import UserError
+from serfmp.model.definitions import ServiceDefinition
+from serfmp.model.services.records import RecordedInstance
+from serfmp.rollout.cluster import KnownMember
+from serfmp.rollout.messages import TARGETS_LIMIT, decode, encode
+from serfmp.rollout.planning import RolloutOptions, make_plan
+from serfmp.services.detector.own_record import OwnRecord
+from tests.simulator.explorer.history import History
+from tests.simulator.explorer.setups import Fault, Incident, Layout, Setup
+
+NO_PEER, NO_SUBSTITUTE = "no other host has web", "no other host serves web with the same tags"
+
+
+def host(name, *, drained=(), **services):
+    """Return a member with one instance of each service, whose tags are given as words."""
+    instances = {
+        service: RecordedInstance(ServiceDefinition(service, service, 80, tags=tuple(tags.split())))
+        for service, tags in services.items()
+    }
+    record = OwnRecord(b"").build((), (), instances, passing=(), awaited=(), drained=drained).record
+    return KnownMember(name, "alive", {"serfmp": "1"}, record)
+
+
+def plan(*members, is_rollback=False, **options):
+    return make_plan("0123abcd", "deploy", b"v2", RolloutOptions(**options), members, "a", 0.0, is_rollback=is_rollback)
+
+
+ZONES = host("a", web="public az-1 v1"), host("b", web="public az-2 v1")
+
+
+def test_a_host_with_peers_but_no_substitute_needs_a_choice():
+    with pytest.raises(UserError, match=r"^a has the only instance of web tagged az-1,.*-drain=5s.*-drain=0$"):
+        plan(*ZONES)
+
+
+def test_a_lone_second_service_needs_a_choice_that_includes_the_service_flag():
+    members = host("a", web="", admin=""), host("b", web="")
+    with pytest.raises(UserError, match=r"^a has the only instance of admin,.*-service=NAME"):
+        plan(*members)
+    assert plan(*members, service="web").listed == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("options", "drain", "reason"),
+    [
+        ({"drain": 3}, 3, ""),
+        ({"drain": 0}, 0, "-drain=0"),
+        ({"gate": 0}, 0, "-gate=0"),
+        ({"force": True}, 0, "-force"),
+        ({"is_rollback": True}, 5, NO_SUBSTITUTE),
+    ],
+)
+def test_a_plan_that_needs_no_choice_says_why_hosts_stay_listed(options, drain, reason):
+    made = plan(*ZONES, host("lb"), **options)
+    assert (made.task.drain, made.listed_reasons) == (drain, {"a": reason, "b": reason, "lb": ""})
+
+
+def test_no_choice_is_needed_while_an_instance_is_drained():
+    made = plan(*ZONES, host("c", web="public az-2", drained=["web"]))
+    assert made.listed_reasons == {"a": NO_SUBSTITUTE, "b": NO_SUBSTITUTE, "c": ""}
+
+
+def test_the_plan_names_the_last_host_of_a_pair_whose_other_host_was_retired():
+    made = plan(host("a", web=""), host("b", drained=["web"]), service="web")
+    assert (made.task.drain, made.listed_reasons) == (0, {"a": NO_PEER})
+
+
+def test_a_plan_without_the_list_is_read():
+    made = plan(*ZONES, drain=0)
+    fields = decode(encode(made), list)[:18]
+    assert decode(encode(fields), type(made)).listed_reasons == {}
+
+
+@pytest.mark.long
+def test_the_list_of_the_largest_rollout_fits_into_its_plan():
+    members = [host(f"web-{number}", web=f"az-{number % 3}") for number in range(TARGETS_LIMIT)]
+    assert set(plan(*members).listed) == {""}
+    assert set(plan(*members, parallel="100%").listed) == {"all hosts run at once"}
+
+
+def find_drained(history):
+    return "".join(name for name in history.setup.fleet if any(f" {name} is draining" in one for one in history.story))
+
+
+@pytest.mark.parametrize("incidents", [(), [Incident(20, Fault.KILL_AND_RESUME)]])
+def test_the_last_host_with_the_old_release_as_its_tag_is_drained(incidents):
+    assert find_drained(History(Setup("abl", flags="-service", layout=Layout.RELEASE_TAGS), incidents)) == "ab"
+
+
+def test_a_host_whose_substitute_has_died_since_the_plan_stays_listed():
+    history = History(Setup("abcdl", flags="-service", layout=Layout.ZONES), [Incident(5, Fault.POWER_LOSS, "d")])
+    assert next(line for line in history.story if " c is " in line).endswith("c is running: deploy new")
+    assert not history.violations
