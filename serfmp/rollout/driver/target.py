@@ -78,6 +78,12 @@ class Target:
         if status.version >= self.stored.version:
             self.stored = status
 
+    def restore(self, result: NodeStatus) -> None:
+        """Show the stored result of a target without orchestration. After a success, it needs no -skip."""
+        self.stored = result
+        if result.state is RunState.OK:
+            self.phase = Phase.SKIPPED
+
     def mark_failed(self, state: RunState, reason: str) -> None:
         """Count the target as failed, regardless of what it reported."""
         self.judged = self.judged or replace(self.status, state=state, detail=describe_end(reason))

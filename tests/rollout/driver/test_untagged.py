@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from serfmp.errors import UserError
 from serfmp.rollout.driver import procedures, rollback, status_queries
 from serfmp.rollout.driver.tracker import RolloutProgress
-from serfmp.rollout.messages import NodeStatus, decode, encode, pack_plan
+from serfmp.rollout.messages import NodeStatus, encode, pack_plan
 from serfmp.rollout.node.run_store import StoredRun
 from serfmp.rollout.planning import RolloutOptions, make_plan
 from tests.rollout.world import Operator, claim, plan_for, states
@@ -57,8 +57,9 @@ def test_a_node_refuses_to_track_them_for_an_older_command(operator):
     assert claim(operator.world, plan_with_keeper(operator)).error.endswith("-skip=x")
 
 
-def test_a_stored_rollout_that_includes_them_is_shown_and_resumed_without_them(operator):
-    plan, marks = plan_with_keeper(operator), [[2, 7, ["running", 1, None, 1.7e9, 0.0, ""]]]
+@pytest.mark.parametrize(("stored", "state"), [("running", "unknown"), ("failed", "failed"), ("ok", "ok")])
+def test_a_stored_rollout_that_includes_them_is_shown_and_resumed_without_them(operator, stored, state):
+    plan, marks = plan_with_keeper(operator), [[2, 7, [stored, 1, None, 1.7e9, 0.0, ""]]]
     for name in "ab":
         record = msgpack.unpackb(encode(StoredRun(plan.task.id, 1, plan.task, pack_plan(plan), NodeStatus())))
         record[5] = marks
@@ -66,8 +67,8 @@ def test_a_stored_rollout_that_includes_them_is_shown_and_resumed_without_them(o
         operator.nodes[name].restart()
     shown = RolloutProgress(plan)
     operator.inquire(status_queries.refresh(shown, plan.participants))
-    assert states(shown.report()) == "a:waiting b:waiting x:unknown"
-    operator.resume(shown.report())
-    assert operator.started() == ""
-    assert operator.resume(shown.report(), skip=["x"]).outcome == "ok"
-    assert list(decode(operator.nodes["a"].files[plan.task.id], StoredRun).marks) == marks
+    assert states(shown.report()) == f"a:waiting b:waiting x:{state}"
+    if state != "ok":
+        operator.resume(shown.report())
+        assert operator.started() == ""
+    assert operator.resume(shown.report(), skip=[] if state == "ok" else ["x"]).outcome == "ok"
