@@ -44,6 +44,8 @@ def plan_default(
                 raise UserError(_ask(view, node, service, has_several=len(services) > 1))
             if not peers:
                 listed[node] = f"no other host has {service}"
+            elif not view.tags(node, service) and any(map(any, view.group_by_tags(service))):
+                listed[node] = f"if {service} comes back with tags of its own"
             # If all peers are alike and none of them serves, the host waits for one instead.
             elif len(alike) < peers and alike.isdisjoint(serving[service]):
                 listed[node] = f"no other host serves {service} with the same tags"

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from serfmp.rollout.node.runs import VANISHED
 from tests.simulator.explorer.history import History
+from tests.simulator.explorer.hosts import SECOND, SERVICE
 from tests.simulator.explorer.setups import Fault
 
 
@@ -24,6 +26,17 @@ LIMITS: Final = (
         "A host that becomes unreachable but stays `alive` counts as serving until the command next asks it.",
         ("serving",),
         lambda history: any(incident.fault is Fault.FIREWALL for incident in history.incidents),
+    ),
+    # Without -service, nothing tells a host which of its services the handler is about.
+    Limit(
+        "Without `-service`, the gate ignores services that were already failing, unless all were",
+        ("verdict",),
+        lambda history: f"already failing before the run): {SERVICE}" in history.details,
+    ),
+    Limit(
+        "Without `-service`, that includes a registered batch job that ends during the run.",
+        ("good", "repair: one more"),
+        lambda history: f"{SECOND}: {VANISHED}" in history.details,
     ),
 )
 

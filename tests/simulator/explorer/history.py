@@ -105,6 +105,11 @@ class History:
             self._repair()
         self.steps = steps
 
+    @property
+    def details(self) -> str:
+        """The details of all run states that the hosts have stored."""
+        return "\n".join(detail for host in self._hosts for detail in host.details)
+
     def _play(self) -> None:
         setup, world = self.setup, self._world
         self._prepare()
@@ -497,7 +502,7 @@ class History:
                 host.retire(drain=host.registers)
             case Fault.OTHER_ROLLOUT | Fault.OTHER_DRAIN:
                 drain = DRAIN if fault is Fault.OTHER_DRAIN else 0.0
-                self._deploy(b"", name="config", nodes=[host.name], keep=False, drain=drain)
+                self._deploy(b"", name="config", nodes=[host.name], keep=False, drain=drain, service=SERVICE)
 
     # --- the rules ----------------------------------------------------------------------------------------------------
 
@@ -569,7 +574,7 @@ class History:
         is_last = not any(other.is_up for other in self._commands if other is not command)
         # Only the hosts have records. A command knows of a change if it has seen it, and needs one host for the past.
         has_started = any(status.started for status in report.nodes.values())
-        has_witness = any(host.is_up and not host.is_firewalled for host in self._hosts)
+        has_witness = any(host.is_up and not (host.is_firewalled or host.is_stopped) for host in self._hosts)
         has_changed_host = has_started and has_witness and any(host.installed == NEW for host in self._hosts)
         kept = self._home.releases.get(NAME)
         is_unfinished = report.outcome is not RolloutOutcome.OK and not (kept and kept.id == task.id)

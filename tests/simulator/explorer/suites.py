@@ -47,6 +47,9 @@ _KEEP: Final = "-service -drain -keep"
 _BY_TAG: Final = "-tag -drain -keep"
 """Rollout flags that select hosts by tag. Unlike -service, a tag still matches after an application deregisters."""
 
+_COMPARABLE: Final = (Layout.PLAIN, Layout.EXPORTER, Layout.LONE_SERVICE)
+"""A declared service without an instance has no tags. Beside a job, its extra disk writes shift the times."""
+
 _BOTH: Final = (False, True)
 
 _ENDINGS: Final = (
@@ -214,6 +217,7 @@ def explore(setup: Setup, faults: Sequence[Fault], depth: int, before: Sequence[
     history = History(setup, before)
     # To retire an application, the operator of a configured service edits the configuration instead of draining it.
     is_comparable = not setup.registers and all(incident.fault is not Fault.RETIRE for incident in before)
+    is_comparable &= setup.layout in _COMPARABLE
     if is_comparable and History(replace(setup, registers=True, declares=True), before).story != history.story:
         history.violations.add("declared: the story differs from that of a configured service")
     yield history
