@@ -231,3 +231,31 @@ def test_a_dry_run_notices_that_a_silent_target_has_failed(launch, tmp_path):
         plan = rollouts.plan("deploy", "v1")
         send([psutil.Process(pids[0]) for pids in hung.pids_by_role().values()], signal.SIGSTOP)
         assert (plan.targets, rollouts.check(plan)) == (("a", "b", "c"), ())
+
+
+@pytest.mark.parametrize("flag", ["-restart", "-keep"])
+def test_a_live_rollout_is_never_shown_as_stopped(launch, tmp_path, flag):
+    fleet = Fleet(launch, tmp_path / "fleet", profile="lan")
+    for node in "abc":
+        fleet.add(node)
+    fleet.wait_alive()
+    release, seen = fleet.block("v1"), []
+    with Client(str(fleet.agents["a"].options.rpc)) as client:
+        rollouts, command = Rollouts(client), fleet.spawn("a", "deploy", "v1", "-node=[bc]", flag, "-format=json")
+
+        def poll():
+            seen.extend(one.status for one in rollouts.list())
+            report = rollouts.show("deploy")
+            seen.append(report.status)
+            return report
+
+        for node in "bc" if flag == "-restart" else "":
+            fleet.wait_begun("v1", node)
+            fleet.agents[node].kill()
+            eventually(lambda node=node: poll().nodes[node].state == "unknown", LIMIT_S, f"{node} is silent")
+            fleet.restart(node)
+        fleet.wait_begun("v1", "b")
+        release.touch()
+        eventually(lambda: poll().status == "ok", LIMIT_S, "the rollout is ok")
+    assert finish(command).returncode == 0
+    assert set(seen) <= {"running", "ok"}

@@ -32,6 +32,8 @@ def advise(report: RolloutReport, *, is_resume: bool = False, skip: Sequence[str
 
     If the user ran `-resume` (`is_resume`), the suggestion to continue keeps their `-skip` and `-force` flags.
     """
+    if report.is_driven and report.outcome in {RolloutOutcome.UNFINISHED, RolloutOutcome.OK} and not find_hung(report):
+        return []  # it is going well
     plan = report.plan
     failed = [name for name, status in report.nodes.items() if status.state in FAILURES]
     with_output = [name for name in failed if report.nodes[name].code is not None] + find_hung(report)
