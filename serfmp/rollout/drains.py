@@ -12,7 +12,7 @@ from typing import Final
 
 from serfmp.errors import UserError
 from serfmp.model.services.instances import ServiceState
-from serfmp.rollout.capacity import VERSION_TAG, find_alike, find_covered, find_serving
+from serfmp.rollout.capacity import VERSION_TAG, Start, find_substitutes, judge
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.texts import names
 
@@ -29,17 +29,18 @@ def plan_default(
     view: ClusterView, targets: Sequence[str], only: str, *, may_ask: bool
 ) -> tuple[float, tuple[str, ...]]:
     """Return the seconds of the default drain, and `RolloutPlan.listed`. Raise `UserError` to ask for -drain."""
-    covered = {node: find_covered(view, node, only) for node in targets}
-    serving = {service: find_serving(view, service) for service in set[str]().union(*covered.values())}
-    states = {state for service in serving for state in view.instances[service].values()}
+    substitutes = {node: find_substitutes(view, node, only) for node in targets}
+    states = {
+        state for service in set[str]().union(*substitutes.values()) for state in view.instances[service].values()
+    }
     # A question would hold up the repair of a service that is in trouble.
     may_ask &= states.isdisjoint({ServiceState.FAILING, ServiceState.DRAINING})
     drain, listed = 0.0, dict.fromkeys(targets, "")
-    for node, services in covered.items():
+    for node, services in substitutes.items():
         has_peers = any(len(view.instances[service]) > 1 for service in services)
         drain = DEPLOY_DRAIN if has_peers else drain
-        for service in services:
-            alike, peers = find_alike(view, node, service), len(view.instances[service]) - 1
+        for service, alike in services.items():
+            peers = len(view.instances[service]) - 1
             if has_peers and not alike and may_ask:
                 raise UserError(_ask(view, node, service, has_several=len(services) > 1))
             if not peers:
@@ -47,7 +48,7 @@ def plan_default(
             elif not view.tags(node, service) and any(map(any, view.group_by_tags(service))):
                 listed[node] = f"if {service} comes back with tags of its own"
             # If all peers are alike and none of them serves, the host waits for one instead.
-            elif len(alike) < peers and alike.isdisjoint(serving[service]):
+            elif len(alike) < peers and judge(view, node, [service], substitutes=services) is not Start.DRAIN:
                 listed[node] = f"no other host serves {service} with the same tags"
     return drain, tuple(listed.values())
 
