@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from serfmp.rollout.driver import procedures, status_queries
+from serfmp.rollout.driver.keep import make_release
 from serfmp.rollout.messages import ENTRIES_LIMIT, EndRun, StartRun, claims, decode, encode, pack_plan, unpack_plan
 from serfmp.rollout.node.catch_up import RETRY
 from serfmp.rollout.node.run_host import RunEnd
@@ -306,3 +307,17 @@ def test_a_host_in_a_minority_catches_up_only_beside_a_host_that_serves_the_rele
     pass_time(operator, 60)
     assert operator.started() == started
     assert not any(node.is_drained for node in behind)
+
+
+def test_a_host_that_has_caught_up_does_so_again_after_the_resumed_rollout_fails_there():
+    operator = Operator("ab")
+    node, paused = operator.nodes["b"], operator.begin(payload=b"v1", service="web", keep=True, canary=1, pause=True)
+    report = operator.finish(paused)
+    node.receive_release(make_release(paused, None, 0.0))  # as if the command had died after the write
+    pass_time(operator, 60)
+    assert node.installed == b"v1"
+    fail_handlers(node)
+    assert operator.resume(report).nodes["b"].state == "failed"
+    del node.run
+    pass_time(operator, 120)
+    assert [one.state for one in node.catch_up.standings()] == ["current"]
