@@ -14,13 +14,12 @@ import math
 from collections.abc import Callable, Collection, Iterator
 
 from serfmp.rollout.cluster import ClusterView
-from serfmp.rollout.driver.refusals import describe_refusal
 from serfmp.rollout.driver.slot import POLL_AGAIN
 from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.target_health import SETTLE
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.messages import DRIVER_TIMEOUT, Reply, ShowRun, claims, pack_plan
-from serfmp.rollout.steps import RolloutQuery, ask, fits_query, in_batches
+from serfmp.rollout.steps import SILENT, RolloutQuery, ask, fits_query, in_batches
 
 
 class Deferrals:
@@ -52,8 +51,9 @@ class Deferrals:
         target = self._progress.targets.get(node)
         if target is None or target.phase is not Phase.DEFERRED:
             return
-        if reason := describe_refusal(reply.error) or target.conflict:
-            target.defer(reason)
+        if reason := reply.error or target.conflict:
+            if target.is_claimed or reply.has_plan or target.reason == SILENT:  # otherwise the refusal is explained
+                target.defer(reason)
             self._free_at.pop(node, None)
         elif reply.has_plan:
             # The other rollout now drains its next target. The tags must show that before this one is drained too.
