@@ -19,7 +19,7 @@ def show(operator, plan):
         if node.is_up:
             node._node.handle(ShowRun(plan.task.id), partial(shown.absorb, name))
         else:
-            shown.silent.add(name)
+            shown.absorb_silence([name])
     return shown.report()
 
 

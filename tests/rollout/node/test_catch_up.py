@@ -251,8 +251,8 @@ def test_a_rollout_names_the_command_that_ends_the_hung_handler_of_a_host_that_c
     del late.run
     progress = operator.begin(payload=b"v3", **KEEP)
     driver = operator.command
-    operator.wait(lambda: progress.warnings)
-    (attempt,) = re.findall(r"-abort (\w+) -kill", progress.warnings[0])
+    operator.wait(lambda: progress.findings.warnings)
+    (attempt,) = re.findall(r"-abort (\w+) -kill", progress.findings.warnings[0])
     plan = unpack_plan(operator.inquire(status_queries.find(attempt, ["c"])))
     operator.launch(plan, lambda other, _host: procedures.abort(other, kill=True))
     operator.wait(lambda: not driver.is_up)

@@ -541,7 +541,9 @@ class History:
             return True
         # The substitute has failed since the plan was made. The command must say so before the handler runs.
         is_lost = not any(self._has_served(other) for other in others if other.role == host.role)
-        is_announced = any(re.search(f"listed.*: {host.name}$", text) for one in commands for text in one.warnings)
+        is_announced = any(
+            re.search(f"listed.*: {host.name}$", text) for one in commands for text in one.findings.warnings
+        )
         return is_lost and is_announced
 
     def _has_served(self, host: AppHost) -> bool:
