@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from typing import Annotated, Final, Generic, Protocol, TypeVar
+from typing import Annotated, Final, Generic, Protocol, Self, TypeVar
 
 from serfmp.bound import Bound
 from serfmp.errors import RemoteError
@@ -184,6 +184,11 @@ class Gather:
         self._rounds = 0
         self._next_round = 0.0
         self._is_over = False
+
+    def __iter__(self) -> Procedure[Self]:
+        """Run the step with `yield from`, and return it."""
+        yield self
+        return self
 
     @property
     def refusals(self) -> dict[str, str]:

@@ -48,20 +48,13 @@ class Target:
     @property
     def counts(self) -> bool:
         """Whether the target counts toward the concurrency limit, the failure budget and the result."""
-        match self.phase:
-            case Phase.PLANNED | Phase.STARTING | Phase.DEFERRED:
-                return True
-            case Phase.SKIPPED | Phase.ABSENT | Phase.PASSED_OVER:
-                return False
+        return self.phase in {Phase.PLANNED, Phase.STARTING, Phase.DEFERRED}
 
     @property
     def may_serve(self) -> bool:
         """Whether to trust the target's advertised health. False if the target went down or is in another rollout."""
-        match self.phase:
-            case Phase.ABSENT:  # it may be flapping, and as unreachable for clients as for the driver
-                return False
-            case Phase.PLANNED | Phase.STARTING | Phase.DEFERRED | Phase.SKIPPED | Phase.PASSED_OVER:
-                return not self.conflict
+        # An absent target may be flapping, and as unreachable for clients as for the driver.
+        return self.phase is not Phase.ABSENT and not self.conflict
 
     @property
     def is_started(self) -> bool:
