@@ -251,6 +251,23 @@ def test_a_rollout_stays_ok_when_one_of_its_nodes_dies(launch, loopback, tmp_pat
     assert [one["state"] for one in read(directory, f"/rollouts/{rollout['id']}")["nodes"]] == ["ok", "unknown"]
 
 
+def test_a_rollout_whose_only_node_is_restarting_is_not_called_stopped(launch, loopback, tmp_path):
+    fleet = Fleet(launch, tmp_path / "fleet")
+    directory = Directory(fleet.add, loopback, "a")
+    fleet.add("b")
+    fleet.wait_alive()
+    fleet.block("v1")
+    command = fleet.spawn("a", "deploy", "v1", "-node=b", "-restart")
+    fleet.wait_begun("v1", "b")
+    path = f"/rollouts/{read(directory, '/rollouts')['rollouts'][0]['id']}"
+    assert read(directory, path)["rollout"]["status"] == "running"
+    fleet.agents["b"].kill()
+    answer = read(directory, path, lambda answer: answer.get("rollout", {}).get("status") != "running")
+    assert "responding" in answer["error"]
+    fleet.restart("b")
+    assert finish(command).returncode == 0
+
+
 def test_an_unfinished_rollout_stays_in_the_list():
     task = RolloutTask("00000000", "deploy", b"", 1, 0, 0, False, 0, "a", 1)
     old = [RolloutSummary(task, {}, (), status) for status in RolloutStatus]
