@@ -19,7 +19,6 @@ from serfmp.detector.journal import Changes, KnownEvent, Recovered, SavedNode, S
 from serfmp.detector.swim.node_table import NodeState
 from serfmp.detector.swim.suspicion import Suspicion
 from serfmp.detector.swim.suspicions import LONG_CHECK_TIME
-from serfmp.errors import InternalError
 from serfmp.model.core_config import CONSUMERS
 from serfmp.model.events import Event, EventKind, MembersChanged, QueryReceived, UserEventReceived
 from serfmp.model.members import MemberStatus
@@ -76,7 +75,7 @@ CALM_TIMEOUTS: Final = 4
 """A member must not be declared failed once it has been fault-free for this many probe timeouts, plus one second."""
 
 
-class BrokenError(InternalError):
+class BrokenError(AssertionError):
     """An invariant does not hold: the core or the simulator is wrong."""
 
 

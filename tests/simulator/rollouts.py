@@ -150,7 +150,7 @@ class RolloutHistory:
         self._pass(15)
         lost, *others = rng.sample(self._agents, len(self._agents))
         canary = rng.randrange(2)
-        # Not by -tag, which would refuse to take the last instance.
+        # Without a payload, because a deploy would refuse to take the last instance.
         options = RolloutOptions(nodes=[r".*-t\d+"], canary=canary, soak=rng.choice((0, 5)), timeout=TIMEOUT, gate=20)
         if rng.randrange(2):
             self._terminate(lost)
@@ -185,10 +185,11 @@ class RolloutHistory:
 
     def _begin(self, options: RolloutOptions | None = None) -> None:
         rng, members = self._rng, self._world.members()
+        payload = b"" if options else b"release %d" % len(self._plans)
         replaces = options is None and bool(self._plans) and not rng.randrange(3)
         rollout = f"{len(self._plans):08x}"
         try:
-            plan = make_plan(rollout, "deploy", rollout.encode(), options or self._choose_options(), members, "", 0.0)
+            plan = make_plan(rollout, "deploy", payload, options or self._choose_options(), members, "", 0.0)
         except UserError:  # no live member has the service
             return
         self._plans[rollout] = plan
