@@ -57,7 +57,9 @@ def test_a_node_refuses_to_track_them_for_an_older_command(operator):
     assert claim(operator.world, plan_with_keeper(operator)).error.endswith("-skip=x")
 
 
-@pytest.mark.parametrize(("stored", "state"), [("running", "unknown"), ("failed", "failed"), ("ok", "ok")])
+@pytest.mark.parametrize(
+    ("stored", "state"), [("waiting", "waiting"), ("running", "unknown"), ("failed", "failed"), ("ok", "ok")]
+)
 def test_a_stored_rollout_that_includes_them_is_shown_and_resumed_without_them(operator, stored, state):
     plan, marks = plan_with_keeper(operator), [[2, 7, [stored, 1, None, 1.7e9, 0.0, ""]]]
     for name in "ab":
