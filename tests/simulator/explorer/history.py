@@ -201,7 +201,7 @@ class History:
             if not self._serves_everywhere(payload):
                 self._add_violation("catch-up: a host stays behind")
         if any(command.progress.plan.task.name != NAME for command in self._commands):
-            self._deploy(b"", name="config", keep=False)  # only that ends the drains of its name
+            self._deploy(b"", name="config", keep=False, service=SERVICE)  # only that ends the drains of its name
             self._settle()
         is_fix = not self.setup.recoveries or self.setup.recoveries[-1] is Recovery.FIX
         payload = self._recover(Recovery.FIX if is_fix else Recovery.ROLLBACK)
