@@ -242,7 +242,7 @@ def _deploy(bench: Bench, site: WebSite) -> list[Figure]:
 
     releases = bench.choose(["v2", "v3", "v1"], short=["v3"]) * bench.repeat
     pages = [page for release in releases for page in roll(release, "-drain=3s")]
-    undrained = [roll(release).count("") for release in bench.choose(["v2"], short=[])]
+    undrained = [roll(release, "-drain=0").count("") for release in bench.choose(["v2"], short=[])]
     return [
         Figure("600 ms, `wan`: failed requests in drained deploys", [pages.count("")], 0),
         Figure("… of all requests", [len(pages)]),

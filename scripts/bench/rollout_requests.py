@@ -48,7 +48,7 @@ def measure(bench: Bench) -> None:
                 return list(states(site.fleet.run("web0", *words)).values()), pages
 
         for payload, column in bench.choose((("v2", UNDRAINED), ("v3", DRAINED)), short=(("v3", DRAINED),)):
-            found, pages = roll(payload, *(["-drain=1s"] if column == DRAINED else []))
+            found, pages = roll(payload, "-drain=1s" if column == DRAINED else "-drain=0")
             if found != ["ok"] * size:
                 raise RuntimeError(f"the servers are {found} after a good release")
             site.wait_for(payload)
