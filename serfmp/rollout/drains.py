@@ -26,9 +26,12 @@ def explain_all(view: ClusterView, targets: Sequence[str], only: str, reason: st
 
 
 def plan_default(
-    view: ClusterView, targets: Sequence[str], only: str, *, may_ask: bool
+    view: ClusterView, targets: Sequence[str], only: str, tagged: set[str], *, may_ask: bool
 ) -> tuple[float, tuple[str, ...]]:
-    """Return the seconds of the default drain, and `RolloutPlan.listed`. Raise `UserError` to ask for -drain."""
+    """Return the seconds of the default drain, and `RolloutPlan.listed`. Raise `UserError` to ask for -drain.
+
+    `tagged` has the members that match -tag. Clients may select by those tags too, as in `role=primary`.
+    """
     substitutes = {node: find_substitutes(view, node, only) for node in targets}
     states = {
         state for service in set[str]().union(*substitutes.values()) for state in view.instances[service].values()
@@ -41,8 +44,8 @@ def plan_default(
         drain = DEPLOY_DRAIN if has_peers else drain
         for service, alike in services.items():
             peers = len(view.instances[service]) - 1
-            if has_peers and not alike and may_ask:
-                raise UserError(_ask(view, node, service, has_several=len(services) > 1))
+            if has_peers and alike.isdisjoint(tagged) and may_ask:
+                raise UserError(_ask(view, node, service, has_several=len(services) > 1, has_alike=bool(alike)))
             if not peers:
                 listed[node] = f"no other host has {service}"
             elif not view.tags(node, service) and any(map(any, view.group_by_tags(service))):
@@ -53,10 +56,11 @@ def plan_default(
     return drain, tuple(listed.values())
 
 
-def _ask(view: ClusterView, host: str, service: str, *, has_several: bool) -> str:
+def _ask(view: ClusterView, host: str, service: str, *, has_several: bool, has_alike: bool) -> str:
     tags = {node: set[str]().union(*view.tags(node, service)) for node in view.instances[service]}
     own = [tag for tag in tags[host] - tags[host].intersection(*tags.values()) if not VERSION_TAG.fullmatch(tag)]
     instance = f"{service} tagged {names(own)}" if own else service
+    instance = f"{service} that matches -tag" if has_alike else instance
     narrow = " If the handler restarts only one service, add -service=NAME." if has_several else ""
     return (
         f"{host} has the only instance of {instance}, so a drain could leave clients without one.{narrow} If the "

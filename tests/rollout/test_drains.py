@@ -15,14 +15,14 @@ from tests.simulator.explorer.setups import Fault, Incident, Layout, Setup
 NO_PEER, NO_SUBSTITUTE = "no other host has web", "no other host serves web with the same tags"
 
 
-def host(name, *, drained=(), **services):
+def host(name, *, drained=(), role="", **services):
     """Return a member with one instance of each service, whose tags are given as words."""
     instances = {
         service: RecordedInstance(ServiceDefinition(service, service, 80, tags=tuple(tags.split())))
         for service, tags in services.items()
     }
     record = OwnRecord(b"").build((), (), instances, passing=(), awaited=(), drained=drained).record
-    return KnownMember(name, "alive", {"serfmp": "1"}, record)
+    return KnownMember(name, "alive", {"serfmp": "1", "role": role}, record)
 
 
 def plan(*members, is_rollback=False, **options):
@@ -35,6 +35,13 @@ ZONES = host("a", web="public az-1 v1"), host("b", web="public az-2 v1")
 def test_a_host_with_peers_but_no_substitute_needs_a_choice():
     with pytest.raises(UserError, match=r"^a has the only instance of web tagged az-1,.*-drain=5s.*-drain=0$"):
         plan(*ZONES)
+
+
+def test_the_only_host_that_matches_a_tag_filter_needs_a_choice():
+    members = host("a", role="primary", web=""), host("b", role="replica", web=""), host("c", role="replica", web="")
+    with pytest.raises(UserError, match=r"^a has the only instance of web that matches -tag,.*-drain=0$"):
+        plan(*members, tags={"role": "primary"})
+    assert plan(*members, tags={"role": "replica"}).task.drain == plan(*members).task.drain == 5
 
 
 def test_a_lone_second_service_needs_a_choice_that_includes_the_service_flag():
