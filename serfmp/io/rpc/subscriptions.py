@@ -244,7 +244,7 @@ class LogReceiver:
 def is_sent_uncoalesced(former: Member | None, member: Member) -> bool:
     """Return whether renderers learn of a member's change immediately.
 
-    A failure reaches them only as a coalesced event, because the member may return.
+    A failure waits for at most the coalescing period, because the member may return.
     """
     has_new_record = member.record != (former.record if former else b"")
     return has_new_record or member.status in {MemberStatus.ALIVE, MemberStatus.LEFT}
