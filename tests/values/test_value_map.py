@@ -37,7 +37,7 @@ def test_merges_give_the_same_map_in_any_order(seed):
         second.merge(other)
     winners = {found.key: found for found in sorted(entries, key=lambda found: (found.version, found.digest))}
     assert first.entries == second.entries == winners
-    assert first.total == second.total == value_map.sum_hashes(found.digest for found in winners.values())
+    assert first.total == second.total == sum(int.from_bytes(one.digest) for one in winners.values()) % 2**64
     assert first.size == sum(len(found.value or b"") for found in winners.values())
 
 
