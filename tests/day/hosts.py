@@ -75,7 +75,6 @@ class Host:
     """A host with an agent. Its programs end when `stack` is closed."""
 
     handlers: Mapping[str, str] = {"query:upgrade": UPGRADE, "value:app/": APPLY}
-    is_watching = False
 
     def __init__(self, stack: ExitStack, name: str, directory: Path, checkout: Path) -> None:
         self.name = name
@@ -161,7 +160,6 @@ class Host:
 
     def watch_web(self) -> None:
         """Configure a handler for changes of the service `web`, as a standby has one."""
-        self.is_watching = True
         handler = {"on": ["service-change:web"], "run": TELL, "cwd": str(self.directory)}
         self.configure(event_handlers=[*self.settings["event_handlers"], handler])
 
@@ -211,11 +209,8 @@ class Host:
     def reload_agent(self, *, is_refused: bool = False) -> None:
         """Do what `systemctl reload` does."""
         line = Template(read_unit(self.checkout)["ExecReload"]).safe_substitute(MAINPID=self._programs["agent"].pid)
-        if words := line.partition("/serfmp ")[2].split():
-            done = self.command(*words, RUNTIME_DIRECTORY=str(self.directory / "Runtime"))
-            assert (done.returncode != 0) == is_refused, done.stdout + done.stderr
-        else:  # an earlier release
-            subprocess.run(line.removeprefix("+").split(), check=True)
+        done = self.command(*line.partition("/serfmp ")[2].split(), RUNTIME_DIRECTORY=str(self.directory / "Runtime"))
+        assert (done.returncode != 0) == is_refused, done.stdout + done.stderr
 
     def end_agent(self, signal_name: str, *, is_restart: bool = False) -> None:
         """Send a signal to the main process and wait for its end. Then kill the others, as `KillMode=mixed` does."""

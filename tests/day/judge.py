@@ -147,8 +147,7 @@ class Day:
         yield from _compare("DNS, SRV", partial(_resolve, world.balancer, "_web._tcp.service.serf", "SRV"), targets)
         yield from _compare("HTTP", partial(_ask_http, world.balancer), names)
         yield from _compare("Consul's API", partial(ask_health, world.balancer), names)
-        if world.balancer.is_watching:
-            yield from _compare("the handler of web", world.balancer.read_told, names)
+        yield from _compare("the handler of web", world.balancer.read_told, names)
         members = {host.name: host.status for host in world.hosts}
         for host in world.hosts:
             if host.status == "alive":

@@ -298,8 +298,7 @@ def balancer_loses_gossip_port(day: Day) -> None:
         let_pass(ends - time.monotonic())
         _write(day, day.world.balancer, "app/size", "-wait", "-timeout=2s", code=1, says=alone)
         day.command(day.world.balancer, "doctor", code=1)
-        if day.world.balancer.is_watching:
-            assert day.world.balancer.read_told() == [], "the handler has not been told that the web hosts are lost"
+        assert day.world.balancer.read_told() == [], "the handler has not been told that the web hosts are lost"
 
 
 @operation

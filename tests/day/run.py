@@ -22,12 +22,12 @@ from tests.day.judge import Day
 from tests.day.operations import OPERATIONS
 from tests.day.world import PROGRAMS, World
 from tests.harness.agents import ROOT
+from tests.harness.debian import find_previous_release
 from tests.harness.discovery import conda_program
 from tests.harness.podman import install_podman
 from tests.harness.programs import has_root
 from tests.harness.visitors import sending
 
-LAST_RELEASE = "0665335"
 OPERATIONS_A_DAY = 7
 LOG_LINES = 40
 """Maximum lines of each log in a report."""
@@ -54,8 +54,7 @@ def run_day(seed: int, names: Sequence[str], show: Callable[[str], None] = print
     names = sorted(names, key=lambda name: name != "upgrade")
     with ExitStack() as stack:
         world = stack.enter_context(World.open(_unpack_last_release(stack) if "upgrade" in names else ROOT))
-        if "upgrade" not in names:  # the last release has no such handlers
-            world.balancer.watch_web()
+        world.balancer.watch_web()
         for host in world.hosts:
             host.start_agent()
         start_balancers(world.balancer, traefik)
@@ -97,11 +96,12 @@ def _require_podman() -> None:
 
 
 def _unpack_last_release(stack: ExitStack) -> Path:
-    command = ["git", "-C", str(ROOT), "archive", LAST_RELEASE, "serfmp", "packaging"]
+    commit = find_previous_release()
+    command = ["git", "-C", str(ROOT), "archive", commit, "serfmp", "packaging"]
     try:
         archive = subprocess.run(command, capture_output=True, check=True).stdout
     except (FileNotFoundError, subprocess.CalledProcessError) as error:
-        raise UnavailableError(f"an upgrade needs git and a clone with the commit {LAST_RELEASE}") from error
+        raise UnavailableError(f"an upgrade needs git and a clone with the commit {commit}") from error
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="release"))
     subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
     return Path(directory)

@@ -4,6 +4,7 @@ import importlib
 import inspect
 import json
 import re
+from functools import cache
 from pathlib import Path
 
 from serfmp.cli.catalog import COMMANDS, load_command
@@ -13,6 +14,8 @@ from serfmp.model import rpc_commands
 ROOT = Path(__file__).parents[2]
 RECORD = ROOT / "tests/data/public-names.json"
 MODULES = ("serfmp.client", "serfmp.handlers", "serfmp.handlers.testing", "serfmp.testing")
+
+read_source = cache(inspect.getsource)
 
 
 def read_parameters(function):
@@ -24,6 +27,12 @@ def read_parameters(function):
         if one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}:
             words.append(one.name + ("" if one.default is one.empty else "="))
     return " ".join(words)
+
+
+def is_internal(owner, attribute):
+    """Return whether a member's docstring ends with "Internal.", because only the package itself may use it."""
+    docstring = rf'(?:def {attribute}\([^"]*|\b{attribute}(?::| =).*\s*)"""([^"]*)"""'
+    return any(text.rstrip().endswith("Internal.") for text in re.findall(docstring, read_source(owner)))
 
 
 def find_python_names():
@@ -39,7 +48,7 @@ def find_python_names():
                 for attribute in {*vars(base), *inspect.get_annotations(base)}:
                     member = getattr(value, attribute, None)
                     is_function = inspect.isfunction(member)
-                    if not attribute.startswith("_"):
+                    if not attribute.startswith("_") and not is_internal(base, attribute):
                         yield f"{path}.{attribute}", read_parameters(member) if is_function else ""
                     elif attribute == "__init__" and is_function:
                         yield path, read_parameters(member)

@@ -87,7 +87,7 @@ def old_cluster(tmp_path_factory):
             install_package(lb, package)
             lb.write("/etc/serfmp/test.toml", SETTINGS_OF_LB)
             web1.write("/etc/serfmp/test.toml", SETTINGS_OF_WEB1)
-            init = "serfmp init -control-socket -orchestration"  # 1.4.0 sets no socket by default
+            init = "serfmp init -orchestration"
             lb.run(f"{init} -profile=wan")  # the machine answers probes late
             key = lb.run("cat /var/lib/serfmp/keyring.json")
             web1.run(f"{init} -registration -join={lb.address} -key-file=-", stdin=key)

@@ -1,6 +1,6 @@
-"""Push/pulls with hashes deliver the same user events as push/pulls that always carry all events, as in 1.0.
+"""Push/pulls with hashes deliver the same user events as push/pulls that always carry all events, as in Serf.
 
-Each history runs twice: once with a mix of versions, and once with 1.0's rule in place of the hashes. Which of two
+Each history runs twice: once with a mix of versions, and once with Serf's rule in place of the hashes. Which of two
 events arrives first often hangs on a race between gossip and a push/pull, and the first repair changes all later
 timing. So the runs are compared by their totals.
 `tests/detector/serf/test_event_sync.py` compares single exchanges exactly.
