@@ -7,17 +7,16 @@ agent gets the events of the last seconds: it offers them to its peers, and acce
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Final
 
 from serfmp.agent.handover_file import HandoverFile, SavedEvent
-from serfmp.bound import Bound
 from serfmp.detector.journal import KnownEvent, Recovered, Resumed
 from serfmp.model.core_config import EVENT_REPLAY
 
 RECENT_TIME: Final = 30.0
 """Seconds for which a user event counts as recent. Hosts that restart together stop within the unit's time limit."""
 
-RECENT_BYTES: Final[Annotated[int, Bound("the oldest are left out")]] = 2 * 1024 * 1024
+RECENT_BYTES: Final = 2 * 1024 * 1024  # beyond it, the oldest are left out
 """Maximum size of the recent user events that a stopping agent saves for its peers."""
 
 

@@ -10,11 +10,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from serfmp.bound import Bound
 from serfmp.model.events import EventKind, EventsMissed, UserEventReceived
 from serfmp.process.packing import pack, unpack
 from serfmp.text.plurals import counted, first_few
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
 DROPPING_FOR: Final = 600.0
 """Seconds for which a handler stays in the `dropping` state after it loses an event."""
 
-NAMES_KEPT: Final[Annotated[int, Bound("further ones are only counted")]] = 8
+NAMES_KEPT: Final = 8  # beyond it, further ones are only counted
 """Maximum number of event names that are kept for a handler's lost or unfinished runs."""
 
 _NAMES_SHOWN: Final = 3
