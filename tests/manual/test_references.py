@@ -87,3 +87,12 @@ def test_the_index_lists_every_page() -> None:
         listed |= {(index.parent / name).resolve() for name in re.findall(r"\]\(([^)#]+)", read_prose(index))}
     pages = {*ROOT.glob("docs/*/**/*.md"), *ROOT.glob("examples/*/README.md")}
     assert sorted(map(relative, pages - listed)) == []
+
+
+def test_pages_for_users_do_not_link_into_the_internals() -> None:
+    """Only the lists for contributors in the README and the index do."""
+    pages = [page for page in PAGES if "internals" not in page.parts and page.name != "CONTRIBUTING.md"]
+    texts = {relative(page): read_prose(page) for page in pages}
+    texts["README.md"] = texts["README.md"].partition("- Contribute:")[0]
+    texts["docs/README.md"] = texts["docs/README.md"].partition("## Internals")[0]
+    assert [name for name, text in texts.items() if re.search(r"\]\([^)]*\binternals/", text)] == []
