@@ -134,7 +134,7 @@ class Permission(Flag):
     READ = auto()
     """See the state of the cluster."""
     REGISTER = auto()
-    """Permission to list, register, update and deregister service instances on the local node."""
+    """List, register, update and deregister service instances on the local node."""
     CONTROL = auto()
-    """Permission to control the agent. Only the `rpc_auth` token grants it."""
+    """Control the agent. `rpc_auth` grants it, and `Tokens.without_token` decides who else has it."""
     ALL = READ | REGISTER | CONTROL
