@@ -2,8 +2,9 @@
 
 `serfmp.cli.commands.doctor.examine` runs them in order. They report `Finding`s.
 
-* The cluster: `cluster` and `seeds`, which talk to members through `gossip`.
+* The cluster: `cluster` and `seeds`, which talk to members through `gossip`, and `distance`.
 * Features: `handlers`, `handler_runs`, `services`, `discovery`, `orchestration` and `rollouts`.
-* The host: `host`, `systems` for macOS and Windows, and `start` for an agent that is not running.
-* The systemd unit: `unit` and `sandbox`.
+* The agent: `processes`, `secret_files`, and `start` if it is not running.
+* The host: `host`, and `systems` for macOS and Windows.
+* The systemd unit: `unit`, `sandbox` and `handler_files`.
 """
