@@ -15,7 +15,7 @@ from serfmp.config.settings import AgentConfig
 from serfmp.detector import plain
 from serfmp.detector.journal import RESUMED, KnownEvent, Resumed, SerfMember
 from serfmp.events.handlers.drops import DROPPING_FOR, DropCause, DropRecords, Loss
-from serfmp.events.handlers.history import Legacy
+from serfmp.events.handlers.history import Inheritance
 from serfmp.events.handlers.invocation import create_cause
 from serfmp.events.handlers.state import FAILING_FOR, Failure
 from serfmp.model.events import EventsMissed, UserEventReceived
@@ -75,7 +75,7 @@ class Agent:
 
     @property
     def failures(self):
-        return {one.event: one.reason for _, one in Legacy.load(self.worker.open()).failures}
+        return {one.event: one.reason for _, one in Inheritance.load(self.worker.open()).failures}
 
     @property
     def drops(self):
@@ -134,9 +134,9 @@ def test_a_retry_keeps_its_attempt_and_the_rest_of_its_pause(start):
 @pytest.mark.parametrize(("down", "left"), [(3600, FAILING_FOR - 3600), (-1e6, FAILING_FOR)])
 def test_a_failure_survives_a_boot_and_expires_within_a_day(start, down, left):
     old = start()
-    Legacy([("deploy", Failure("user:a", "exit status 1", START, START + FAILING_FOR))]).store(old.worker.open())
+    Inheritance([("deploy", Failure("user:a", "exit status 1", START, START + FAILING_FOR))]).store(old.worker.open())
     old.stop()
-    ((_, failure),) = Legacy.load(start(down=down, boot="second").worker.open()).failures
+    ((_, failure),) = Inheritance.load(start(down=down, boot="second").worker.open()).failures
     assert (failure.reason, failure.expires_at) == ("exit status 1", START + left)
     assert failure.since <= START
 
@@ -181,7 +181,7 @@ def test_recent_drops_survive_a_restart(start, down, number):
     old.stop()
     ledger = start(down=down).worker.open()
     drops = DropRecords(ledger).get("deploy")
-    assert drops.number == Legacy.load(ledger).dropped.get("deploy", 0) == number
+    assert drops.number == Inheritance.load(ledger).dropped.get("deploy", 0) == number
     assert drops.expires_at <= START + DROPPING_FOR
 
 
@@ -341,7 +341,7 @@ def test_the_recorded_files_of_format_1_are_read(tmp_path):
         runs = [(one.event.name, one.event.payload, one.attempt) for one in ledger.invocations.values()]
         assert runs == [("deploy", b"v2", 1), ("deploy", b"v3", 0)]
         assert agent.failures == {"user:deploy": "exit status 1"}
-        assert Legacy.load(ledger).stopped_jobs == {"deploy": "value-0123456789ab"}
+        assert Inheritance.load(ledger).stopped_jobs == {"deploy": "value-0123456789ab"}
         members = [SerfMember("peer", bytes([127, 0, 0, 2]), 7946)]
         assert agent.resumed == Resumed(7, True, members, True, first_wanted=5, handled=[LAST_EVENT.digest])
     with closing(Agent(shutil.copytree(ROOT / "tests/data/handover-1/killed", tmp_path / "killed"))) as agent:
