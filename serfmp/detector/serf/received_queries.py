@@ -39,6 +39,7 @@ from serfmp.model.members import MemberStatus
 from serfmp.model.query_outcomes import Code, decode_report, encode_report
 from serfmp.model.questions import FindResponders, Responders
 from serfmp.model.requests import LONG_RESPONSE_LIMIT
+from serfmp.pace import Budget
 from serfmp.wire.address import is_same_address, to_text
 from serfmp.wire.messages import User, encode
 from serfmp.wire.serf_messages import INTERNAL, PING, QueryMessage, QueryResponse, Relay, encode_serf
@@ -116,8 +117,7 @@ class ReceivedQueries:
         self._open = saved.open_query
         self.ping_handlers: dict[bytes, Callable[[OpenQuery, bytes], None]] = {}
         """Handlers for `_serf_ping` queries, by payload prefix. Each gets the rest of the payload. No ack is sent."""
-        self._relayed = 0
-        self._relayed_since = 0.0
+        self._relay_budget = Budget(context.config.relay_rate)
         self.handlers: dict[str, Callable[[QueryMessage, Respond], None]] = {"ping": lambda _query, _respond: None}
         """Handlers of internal queries, by name without `_serf_`. They may respond until the query's deadline."""
         self._collect = collect
@@ -386,11 +386,7 @@ class ReceivedQueries:
 
     def _may_relay(self, messages: int) -> bool:
         """Return whether `messages` more relay messages fit into this second's rate limit. If so, count them."""
-        context = self._context
-        if context.now - self._relayed_since >= 1.0:
-            self._relayed, self._relayed_since = 0, context.now
-        if self._relayed + messages > context.config.relay_rate:
-            context.count("serfmp.query.relay_refused")
+        if not self._relay_budget.take(self._context.now, messages):
+            self._context.count("serfmp.query.relay_refused")
             return False
-        self._relayed += messages
         return True
