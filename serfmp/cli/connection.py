@@ -5,7 +5,6 @@ environment variables.
 """
 
 import functools
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -17,7 +16,7 @@ from serfmp.cli.flags import UsageError, boolean, duration, offer_paths
 from serfmp.client import Client, ClientError, DeadlineError, Query
 from serfmp.client.advice import connecting_with
 from serfmp.client.dial import DEFAULT_ADDRESS
-from serfmp.client.environment import choose_token, find_address
+from serfmp.client.environment import choose_token, find_address, find_agent_token
 from serfmp.client.errors import ErrorKind
 from serfmp.errors import UserError
 from serfmp.text.addresses import CONTROL_SOCKET, TLS_SCHEME, port_number, split_host_port, unix_path
@@ -156,13 +155,11 @@ def _add_variables_of_agent(rpc: RpcOptions) -> RpcOptions:
         source = context.get_parameter_source(name) if context else None
         return source in {ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT}
 
-    def read(name: str) -> str:
-        return os.environ.get(name, "").strip()
-
     if rpc.addr == DEFAULT_ADDRESS and not is_given("rpc_addr"):
         rpc = rpc._replace(addr=find_address(has_tls=_has_tls(rpc)))
     if not (rpc.auth or rpc.auth_file or is_given("rpc_auth")):
-        rpc = rpc._replace(auth=read("SERFMP_RPC_AUTH"), auth_file=read("SERFMP_RPC_AUTH_FILE"))
+        token, path = find_agent_token()
+        rpc = rpc._replace(auth=token, auth_file=path)
     return rpc
 
 
