@@ -40,6 +40,14 @@ class SystemDisk:
         """Close the mount table's file descriptor."""
         os.close(self._table)
 
+    def is_working_directory(self, path: bytes) -> bool:
+        """Return whether an absolute path is known to lead to the working directory."""
+        try:
+            here = os.getcwdb()  # noqa: PTH109  bytes
+            return path == here or (path.startswith(b"/") and _resolve(path, self._read_mounts()) == here)
+        except OSError:
+            return False
+
     def find(self, program: bytes, path: bytes) -> bytes | None:
         """Return the path of `program`, searching `path` as a shell does.
 
@@ -47,16 +55,20 @@ class SystemDisk:
         program, or if the lookup would leave the `/` and `/usr` file systems.
         """
         with suppress(OSError):
-            if self._changes.poll(0):
-                self._other_mounts = None
-            if self._other_mounts is None:
-                self._other_mounts = _list_other_mounts()
-            file, head = _search(program, path, self._other_mounts)
+            other_mounts = self._read_mounts()
+            file, head = _search(program, path, other_mounts)
             if interpreter := _INTERPRETER.match(head):
-                head = _read_head(interpreter[1], self._other_mounts)
+                head = _read_head(interpreter[1], other_mounts)
             # Any other format has an interpreter whose place is unknown.
             return file if head.startswith(_ELF) else None
         return None
+
+    def _read_mounts(self) -> set[bytes]:
+        if self._changes.poll(0):
+            self._other_mounts = None
+        if self._other_mounts is None:
+            self._other_mounts = _list_other_mounts()
+        return self._other_mounts
 
 
 def _list_other_mounts() -> set[bytes]:
