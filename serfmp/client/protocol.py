@@ -7,7 +7,7 @@ subscriptions arrive between answers, and have the sequence numbers of their req
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
 import msgpack
@@ -214,11 +214,3 @@ def explain_plain_end(error: Exception | None, address: str, *, has_received: bo
     if has_received and isinstance(error, TimeoutError):
         text = f": the connection to {address} timed out"
     return ConnectionLostError(f"client closed{text}")
-
-
-def is_serf(stats: Mapping[str, Mapping[str, str]]) -> bool:
-    """Return whether the result of `stats` comes from an agent other than serfmp, such as the original Serf.
-
-    Check this before sending a serfmp-only command: Serf logs an unknown command, and closes the connection.
-    """
-    return not stats.get("runtime", {}).get("version", "").startswith("python")

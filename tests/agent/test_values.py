@@ -11,6 +11,7 @@ import pytest
 
 from serfmp.client import Client, ClientError
 from serfmp.doctor.orchestration import diagnose_values
+from serfmp.model.stats import AgentStats
 from serfmp.values.limits import VALUE_LIMIT
 from tests.harness import eventually
 from tests.harness.cluster import wait_alive
@@ -113,7 +114,7 @@ def test_no_interface_of_a_new_node_denies_a_key_before_its_join(launch, loopbac
     assert codes() == ([0, 2, 2, 3], [200, 503, 503, 503])
     assert not (tmp_path / "rules").exists()
     with Client(str(new.options.rpc)) as client:
-        assert "has not joined" in str(list(diagnose_values(client.stats()["serf"])))
+        assert "has not joined" in str(list(diagnose_values(AgentStats(client.stats()))))
     new.join(first)
     wait_values(new, {"deny": b"10.0.0.1", "own": b"1"})
     assert codes() == ([0, 1, 0, 0], [200, 404, 200, 200])

@@ -6,6 +6,7 @@ import pytest
 
 from serfmp.client import ArgumentError, QueryAnswer, calls
 from serfmp.client.query_outcomes import Outcomes
+from serfmp.model.stats import AgentStats
 
 
 def members(**statuses):
@@ -52,6 +53,7 @@ def test_failed_members_count_but_are_not_awaited():
 
 @pytest.mark.parametrize(("stats", "text"), [({"unlisted": "a 'b c'"}, ": b c"), ({"doubt_kind": "new"}, "started")])
 def test_hosts_that_the_agent_may_not_list_are_mentioned(stats, text):
+    stats = AgentStats({"serf": stats})
     (omission,) = Outcomes(members(a="alive"), "job", stats=stats).describe_omissions()
     assert text in omission
     assert not list(Outcomes(members(a="alive"), "job", nodes="a", stats=stats).describe_omissions())

@@ -10,16 +10,16 @@ from serfmp.doctor import discovery
 from serfmp.doctor.cluster import Subject
 from serfmp.doctor.orchestration import diagnose_state_dir, diagnose_values
 from serfmp.doctor.services import diagnose_services
-from serfmp.model.doubt import has_lost_members
+from serfmp.model.stats import AgentStats
 from tests.harness.commands import run_command
 
-STATS = {"values": "3", "values_bytes": "10", "values_refused": "0", "values_digest": "00ff"}
+STATS = {"values": "3", "values_bytes": "10", "values_refused": "0", "values_digest": "00000000000000ff"}
 
 
 @pytest.mark.parametrize(
     ("change", "status", "seen"),
     [
-        ({}, "ok", "3 of 4096 keys, 10 of 4194304 bytes; agents that are in sync report the digest 00ff"),
+        ({}, "ok", "10 of 4194304 bytes; agents that are in sync report the digest 00000000000000ff"),
         ({"values": "4000"}, "warning", "4000 of 4096 keys"),
         ({"values_bytes": "4000000"}, "warning", "4000000 of 4194304 bytes"),
         ({"values_refused": "2"}, "warning", "rejected 2 entries from other members"),
@@ -27,7 +27,7 @@ STATS = {"values": "3", "values_bytes": "10", "values_refused": "0", "values_dig
     ],
 )
 def test_values_near_a_limit_refused_or_not_saved_are_reported(change, status, seen):
-    (finding,) = diagnose_values(STATS | change)
+    (finding,) = diagnose_values(AgentStats({"serf": STATS | change}))
     assert (finding.status.value, seen in finding.seen) == (status, True), finding
 
 
@@ -36,8 +36,8 @@ def test_values_near_a_limit_refused_or_not_saved_are_reported(change, status, s
     [({"failed": "0"}, False), ({"doubt_kind": "joining"}, False), ({"failed": "1"}, True), ({"unreached": "b"}, True)],
 )
 def test_force_leave_is_advised_only_if_it_would_remove_a_member(change, is_advised):
-    stats = STATS | {"values_doubt": "not synced"} | change
-    services = diagnose_services([], [], "not joined", own="a", has_lost=has_lost_members(stats))
+    stats = AgentStats({"serf": STATS | {"values_doubt": "not synced"} | change})
+    services = diagnose_services([], [], "not joined", own="a", has_lost=stats.has_lost_members)
     assert ["force-leave" in finding.advice for finding in (*diagnose_values(stats), *services)] == [is_advised] * 2
 
 

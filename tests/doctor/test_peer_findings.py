@@ -9,6 +9,7 @@ from serfmp.config.settings import AgentConfig
 from serfmp.doctor import gossip, seeds
 from serfmp.doctor.cluster import Subject, diagnose_cluster, diagnose_keys
 from serfmp.errors import UserError
+from serfmp.model.stats import AgentStats
 from serfmp.wire.crypto import Keyring
 from serfmp.wire.messages import ErrorReply, encode
 from serfmp.wire.packet import PacketFormat
@@ -139,7 +140,7 @@ def test_without_the_keys_no_port_is_tried_but_failed_members_are_named(scripted
 
 def examine_seeds(own, addresses, *others, encrypted=False, **stats):
     subject = Subject(own.member, (own.member, *others), encrypted, {"retry_join": addresses, "bind": locate(own)})
-    return summarize(*seeds.diagnose_seeds(subject, stats, "", ""))
+    return summarize(*seeds.diagnose_seeds(subject, AgentStats({"serf": stats}), "", ""))
 
 
 def test_a_joined_agent_needs_no_seed_and_is_not_its_own(peers, closed):
@@ -184,14 +185,16 @@ def test_the_command_of_a_running_agent_is_not_run_again(peers):
 )
 def test_solitude_is_an_error_only_if_the_others_did_not_leave(statuses, stats, lost):
     members = [create_member(str(number), status=status) for number, status in enumerate(statuses)]
-    findings = seeds.diagnose_solitude(Subject(create_member("own"), tuple(members), False, None), stats)
+    findings = seeds.diagnose_solitude(
+        Subject(create_member("own"), tuple(members), False, None), AgentStats({"serf": stats})
+    )
     assert summarize(*findings) == [f"error: this agent is alone, and has lost contact with {one}" for one in lost]
 
 
 @pytest.mark.parametrize(("status", "count"), [("alive", 1), ("failed", 0)])
 def test_a_missing_member_is_named_unless_the_agent_is_alone(status, count):
     subject = Subject(create_member("own"), (create_member("peer", status=status),), False, None)
-    findings = seeds.diagnose_missing(subject, {"missing_members": "'web 3'"})
+    findings = seeds.diagnose_missing(subject, AgentStats({"serf": {"missing_members": "'web 3'"}}))
     assert [finding.advice.endswith("force-leave -prune 'web 3'") for finding in findings] == [True] * count
 
 

@@ -6,6 +6,7 @@ from serfmp.model.definitions import RECORD_TAG, ServiceDefinition
 from serfmp.model.services.instances import lacks_record
 from serfmp.model.services.record_versions import make_version
 from serfmp.model.services.records import RecordedInstance, encode_entry
+from serfmp.model.stats import AgentStats
 from serfmp.services.detector import exchange
 from serfmp.services.record_messages import RecordSent, encode_records
 from serfmp.wire.messages import User
@@ -23,7 +24,7 @@ def test_a_refused_record_is_blamed_on_the_limit_and_one_that_never_came_on_the_
     def diagnose():
         rig.take()
         outdated = [member.name for member in rig.core.members() if lacks_record(member.tags, member.record)]
-        (finding,) = diagnose_records(outdated, rig.core.stats())
+        (finding,) = diagnose_records(outdated, AgentStats({"serf": rig.core.stats()}))
         assert finding.status is Status.ERROR
         return finding
 

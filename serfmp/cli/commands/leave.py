@@ -8,6 +8,7 @@ from serfmp.cli.command import Command
 from serfmp.cli.connection import RpcOptions, connected, explained, limit_of, rpc_options
 from serfmp.cli.flags import FlagError
 from serfmp.cli.output import say
+from serfmp.model.stats import AgentStats
 
 
 @click.command("leave", cls=Command, of_serf=True, acts=True, examples=["serfmp leave"])
@@ -16,7 +17,7 @@ from serfmp.cli.output import say
 def run(rpc: RpcOptions, words: tuple[str, ...]) -> None:
     """Leave the cluster gracefully, then stop the agent."""
     with connected(rpc) as client, explained("Error leaving"):
-        if words and words[0] not in {"", own := client.stats()["agent"]["name"]}:
+        if words and words[0] not in {"", own := AgentStats(client.stats()).name}:
             text = f"leave would stop the local node, {own}, not '{words[0]}'"
             if any(member.name == words[0] and member.status == "failed" for member in client.members()):
                 raise FlagError(text, advice="That node has failed.", command="force-leave", words=words[:1])

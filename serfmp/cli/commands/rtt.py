@@ -10,6 +10,7 @@ from serfmp.cli.flags import UsageError, format_flag
 from serfmp.cli.names import member_names
 from serfmp.cli.output import say, show
 from serfmp.errors import UserError
+from serfmp.model.stats import AgentStats
 from serfmp.text.escaping import visible
 from serfmp.wire.coordinate import distance_ns
 
@@ -27,7 +28,7 @@ def run(rpc: RpcOptions, form: str, words: tuple[str, ...]) -> None:
             raise UsageError("One or two node names must be specified", words=None if words else ["NODE"])
         if len(words) == 1:
             with explained("Error querying agent"):
-                words = (*words, client.stats().get("agent", {}).get("name", ""))
+                words = (*words, AgentStats(client.stats()).name)
         coordinates = []
         for node in words:
             with explained("Error getting coordinates"):

@@ -10,6 +10,7 @@ from serfmp.cli.flags import UsageError, format_flag, parse_tags, switch
 from serfmp.cli.mistakes import report_no_match
 from serfmp.cli.output import say, show
 from serfmp.errors import suggestion
+from serfmp.model.stats import AgentStats
 from serfmp.text.escaping import visible
 
 
@@ -35,7 +36,7 @@ def run(rpc: RpcOptions, delete: tuple[str, ...], form: str, shows_list: bool, a
         changed = parse_tags(assignments)
         if has_changes:
             with explained("Error setting tags"):
-                known = client.stats().get("tags", {}) if delete else {}
+                known = AgentStats(client.stats()).tags if delete else {}
                 client.tags(changed, delete)
             for key in delete:
                 if key not in known:
@@ -44,7 +45,7 @@ def run(rpc: RpcOptions, delete: tuple[str, ...], form: str, shows_list: bool, a
             say("Successfully updated agent tags")
             return
         with explained("Error querying agent"):
-            tags = dict(sorted(client.stats().get("tags", {}).items()))
+            tags = dict(sorted(AgentStats(client.stats()).tags.items()))
     if form != "text":
         show(form, {"tags": tags}, ("key", "value"), list(tags.items()))
         return

@@ -21,8 +21,8 @@ from serfmp.cli.names import registered_ids
 from serfmp.cli.output import complain, fitted_table, say, show, table, tell
 from serfmp.client import AgentError
 from serfmp.client.advice import suggest
-from serfmp.client.protocol import is_serf
 from serfmp.errors import UserError, suggestion
+from serfmp.model.stats import AgentStats
 from serfmp.text.escaping import visible
 
 if TYPE_CHECKING:
@@ -204,7 +204,7 @@ def _connected(rpc: RpcOptions) -> Client:
     client = connected(rpc)
     # A token that only registers may not read the statistics, and only serfmp has such tokens.
     with explained("Error connecting to Serf agent"), suppress(AgentError):
-        if is_serf(client.stats()):
+        if AgentStats(client.stats()).is_serf:
             client.close()
             raise UserError("This is a Serf agent, which does not support registration")
     return client

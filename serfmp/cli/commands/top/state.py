@@ -17,6 +17,7 @@ from serfmp.model.check_status import CheckStatus
 from serfmp.model.owned_tags import Drain
 from serfmp.model.services.instances import ServiceState, read_instances, states_by_service
 from serfmp.model.services.texts import describe_checks, describe_drains
+from serfmp.model.stats import AgentStats
 from serfmp.services.outages import find_outages, services_before_leave
 from serfmp.wire.address import join_host_port
 
@@ -196,7 +197,11 @@ class TopState:
     def health_score(self) -> int:
         """Return the agent's Lifeguard health score. The gauge exists only once the score has changed."""
         score = self.monitor.gauges.get("memberlist.health.score")
-        return int(score if score is not None else self.monitor.table.get("stats", {}).get("health_score", 0))
+        return self.stats().health_score if score is None else int(score)
+
+    def stats(self) -> AgentStats:
+        """Return the statistics that came with the last snapshot."""
+        return AgentStats({"serf": self.monitor.table.get("stats", {})})
 
     def to_map(self) -> Plain:
         """Return everything that the view shows, for JSON."""
