@@ -13,6 +13,9 @@ import sys
 from collections.abc import Iterable
 from enum import Flag, auto
 
+CONNECTION_REFUSED, NO_ROUTE = "connection refused", "no route to host"
+"""The system's wording, by which these causes are found in errors that arrive only as text."""
+
 _WINSOCK_TEXTS: dict[int | None, str] = {
     10013: "permission denied",
     10024: "too many open files",
@@ -26,8 +29,8 @@ _WINSOCK_TEXTS: dict[int | None, str] = {
     10054: "connection reset by peer",
     10055: "no buffer space available",
     10060: "connection timed out",
-    10061: "connection refused",
-    10065: "no route to host",
+    10061: CONNECTION_REFUSED,
+    10065: NO_ROUTE,
 }
 """Linux's wording for Windows socket errors. Windows' own messages are whole sentences in the user's language."""
 

@@ -16,7 +16,7 @@ import serfmp.client
 from serfmp.client.calls import CommandCall, Expected
 from serfmp.client.errors import AgentError, ClientError, ConnectionLostError, ProtocolError
 from serfmp.errors import RemoteError
-from serfmp.model.rpc_commands import COMMANDS, Header, RequestHeader
+from serfmp.model.rpc_commands import COMMANDS, UNAUTHENTICATED, Header, RequestHeader
 from serfmp.model.rpc_types import read
 from serfmp.wire.msgpack_raw import Decoded
 
@@ -32,7 +32,7 @@ QUEUE_LIMIT: Final = 65536
 QUERY_LIMIT: Final = 1024
 """Maximum number of received queries that a connection remembers. Matches the agent's own limit."""
 
-WITHOUT_BODY: Final = frozenset({"Authentication required", "Handshake required", "Unsupported command"})
+WITHOUT_BODY: Final = frozenset({UNAUTHENTICATED, "Handshake required", "Unsupported command"})
 """Errors of a request that was not processed. No body follows, whatever the command."""
 
 _MAP_STARTS: Final = frozenset({*range(0x80, 0x90), 0xDE, 0xDF})

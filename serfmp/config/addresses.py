@@ -15,6 +15,7 @@ from serfmp.config.declarations import SettingError, setting_errors
 from serfmp.config.interfaces import ANY_HOSTS, has_address
 from serfmp.config.settings import DEFAULT_PORT
 from serfmp.errors import CausedError, RootCause, UserError, missing_package
+from serfmp.model.error_texts import NO_SUCH_HOST
 from serfmp.text.addresses import MissingPortError, for_lookup, port_number, split_host_port
 from serfmp.wire.address import from_text, join_host_port, to_text
 
@@ -29,7 +30,7 @@ class NoNameServerError(CausedError):
     """A lookup timed out, or the name servers reported their own failure. The name may still exist."""
 
     def __init__(self, host: str) -> None:
-        super().__init__(f"lookup {host}: no such host (no name server responded)", RootCause.MISSING)
+        super().__init__(f"{NO_SUCH_HOST.format(host)} (no name server responded)", RootCause.MISSING)
 
 
 def require_dns() -> None:
@@ -51,7 +52,7 @@ def resolve_all(host: str) -> list[str]:
     except (OSError, UnicodeError) as error:
         if isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN:
             raise NoNameServerError(host) from None
-        raise CausedError(f"lookup {host}: no such host", RootCause.MISSING) from None
+        raise CausedError(NO_SUCH_HOST.format(host), RootCause.MISSING) from None
     return [str(entry[4][0]) for entry in sorted(found, key=lambda entry: entry[0] != socket.AF_INET)]
 
 
@@ -171,5 +172,5 @@ def sink_address(text: str, server: str) -> str:
     with setting_errors(f"{server}_addr", f"Failed to start {server} sink. Got: "):
         host, port_text = split_host_port(text)
         if not _HOST.fullmatch(host):
-            raise UserError(f"lookup {host}: no such host")
+            raise UserError(NO_SUCH_HOST.format(host))
         return join_host_port(host or "127.0.0.1", port_number(port_text))

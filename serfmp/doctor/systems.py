@@ -12,7 +12,7 @@ from typing import Any
 
 from serfmp.client.advice import as_command
 from serfmp.doctor.finding import Finding, Status
-from serfmp.errors import UserError
+from serfmp.errors import NO_ROUTE, UserError
 from serfmp.system.connections import BLOCKS_INBOUND, RESTRICTS_LOCAL_NETWORK
 from serfmp.text.addresses import split_host_port
 
@@ -53,7 +53,7 @@ def diagnose_firewall(findings: Sequence[Finding], bind: str) -> list[Finding]:
 
 def diagnose_local_network(findings: Sequence[Finding]) -> list[Finding]:
     """Return a warning if `findings` suggest that the agent lacks the macOS Local Network permission."""
-    if any("no route to host" in finding.seen for finding in findings):
+    if any(NO_ROUTE in finding.seen for finding in findings):
         seen = "connections failed with 'no route to host', which can mean that this permission is missing"
     elif _has_failed(findings, "failed members"):
         seen = (

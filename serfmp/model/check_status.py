@@ -9,6 +9,9 @@ from serfmp.model.questions import Question
 
 CHECKS_PROCESS: Final = "worker-0"
 
+RUN_CHECK, PYTHON_CHECK, TTL_CHECK = "run", "python", "ttl"
+"""The first word of `CheckStatus.check`, by which members and clients tell these kinds of checks."""
+
 
 class CheckStatus(msgspec.Struct, frozen=True):
     """A check of a local service, with its last result. A service passes while all its checks do."""

@@ -11,6 +11,7 @@ from typing import Final
 
 from serfmp.config.template import AGENT_NICE, AGENT_WITHHOLDS, LOAD_ID
 from serfmp.errors import command_failure_text
+from serfmp.model.rpc_commands import UNAUTHENTICATED
 from serfmp.render.plan import ShellCommand
 from serfmp.system.paths import temporary_base
 from serfmp.system.scripts import start_detached, take_exit
@@ -74,7 +75,7 @@ class RunningCommand:
             output.seek(max(0, os.fstat(output.fileno()).st_size - OUTPUT_LIMIT))
             text = output.read(OUTPUT_LIMIT).decode(errors="replace").replace("\r\n", "\n").strip()
         failure = command_failure_text(code, self._command.timeout)
-        if self._lacks_token and "Authentication required" in text:
+        if self._lacks_token and UNAUTHENTICATED in text:
             text += "\nSERF_RPC_AUTH is not passed to the command, because withhold_secrets is set"
         return f"{failure} ({self._command.text.strip()})" + (f":\n{text}" if text else "")
 

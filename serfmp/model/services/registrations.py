@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from serfmp.errors import UserError
-from serfmp.model.check_status import CheckStatus
+from serfmp.model.check_status import TTL_CHECK, CheckStatus
 from serfmp.model.definitions import REGISTERED_PREFIX, RegisteredCheck, Registration, ServiceDefinition, Verdict
 from serfmp.model.handler_specs import SocketProbe
 from serfmp.model.services.definition_keys import DefinitionKeys, build_definition
@@ -95,7 +95,7 @@ def list_heartbeats(registrations: Iterable[Registration]) -> list[CheckStatus]:
     for registration in registrations:
         definition, checks = registration.definition, [check for check in registration.checks if not check.probe]
         for check in checks:
-            text = f"ttl {check.ttl:g}s" + (f" ({check.id})" if len(checks) > 1 else "")
+            text = f"{TTL_CHECK} {check.ttl:g}s" + (f" ({check.id})" if len(checks) > 1 else "")
             is_passing, error = check.verdict is not Verdict.CRITICAL, describe_heartbeat(check)
             output = "" if check.output == error else check.output
             rows.append(

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from serfmp.model.definitions import MAINTENANCE_PREFIX, Verdict
+from serfmp.model.error_texts import HTTP_STATUS, NO_LOOKUP_ANSWER, NO_SUCH_HOST, TIMED_OUT
+from serfmp.model.owned_tags import BY_ROLLOUT
 from serfmp.text.plurals import first_few
 
 if TYPE_CHECKING:
@@ -16,9 +18,6 @@ if TYPE_CHECKING:
     from serfmp.model.services.instances import Instance
 
 NO_CAUSE = "its node reports no failing check or drain; the state just changed, or its tag was set manually"
-
-AWAITED_LOOKUP = "answer from a name server for"
-"""What a check's error says is missing, if the check times out before its host is resolved."""
 
 
 def nodes_to_ask(instances: Iterable[Instance]) -> list[str]:
@@ -49,12 +48,13 @@ def failed_in_lookup(check: CheckStatus) -> bool:
 
     Agents report only the text of an error. Just its start counts, because a service's own words may follow.
     """
-    return bool(re.match(rf"lookup \S+: no such host|timed out after \S+ s: no {AWAITED_LOOKUP} ", check.error))
+    wordings = NO_SUCH_HOST, f"{TIMED_OUT}: {NO_LOOKUP_ANSWER} "
+    return any(re.match(wording.format(r"\S+"), check.error) for wording in wordings)
 
 
 def failed_with_status(check: CheckStatus) -> bool:
     """Return whether a check's last run got an HTTP response, whose status it does not accept."""
-    return check.error.startswith("HTTP status ")
+    return check.error.startswith(HTTP_STATUS.format(""))
 
 
 def describe_silence(ttl: float) -> str:
@@ -117,9 +117,8 @@ def describe_drains(drains: Iterable[Drain], service: str = "") -> str:
 
 
 def _describe_cause(drain: Drain) -> str:
-    # A rollout's drain has the owner `rollout NAME` and the reason `rollout ID`.
-    if drain.owner.startswith("rollout ") and drain.reason.startswith("rollout "):
-        return f" by {drain.reason} of {drain.owner.removeprefix('rollout ')}"
+    if drain.owner.startswith(BY_ROLLOUT) and drain.reason.startswith(BY_ROLLOUT):
+        return f" by {drain.reason} of {drain.owner.removeprefix(BY_ROLLOUT)}"
     return (f" by a {drain.owner}" if drain.owner else "") + (f": {drain.reason}" if drain.reason else "")
 
 
