@@ -78,5 +78,5 @@ def test_the_wheel_from_the_source_archive_runs_the_demo_and_serves_the_page(ins
     (tmp_path / "bin/serfmp").chmod(0o755)
     with run_demo([tmp_path / "bin/serfmp", "demo"], tmp_path) as (_, text, _):
         assert run_instructions(text, tmp_path, last="serfmp services web").count(" passing ") == 5
-        for file in (ROOT / "serfmp/discovery/page/static").iterdir():
+        for file in (ROOT / "serfmp/discovery/web_ui/static").iterdir():
             assert get("/" if file.name == "index.html" else f"/static/{file.name}").body == file.read_bytes()

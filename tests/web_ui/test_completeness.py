@@ -10,8 +10,8 @@ import pytest
 from playwright.sync_api import expect
 
 from serfmp.client import Client
-from serfmp.discovery.page.rollout_routes import LISTED_LIMIT
-from serfmp.discovery.page.timeline import GAP_TIME
+from serfmp.discovery.web_ui.rollout_routes import LISTED_LIMIT
+from serfmp.discovery.web_ui.timeline import GAP_TIME
 from tests.harness import eventually
 from tests.harness.commands import LIMIT_S, run_command
 from tests.harness.consul import send

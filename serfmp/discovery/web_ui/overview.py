@@ -16,8 +16,8 @@ from serfmp.discovery.http.answers import QueryOptions, json_response, to_json
 from serfmp.discovery.http.cause_route import rank_state
 from serfmp.discovery.http.handler_route import count_troubled
 from serfmp.discovery.http.shared_results import PATIENCE, WATCH_PERIOD
-from serfmp.discovery.page.missing import MissingServices, describe_absent
-from serfmp.discovery.page.verdict import Facts, RolloutNews, judge
+from serfmp.discovery.web_ui.missing import MissingServices, describe_absent
+from serfmp.discovery.web_ui.verdict import Facts, RolloutNews, judge
 from serfmp.model.doubt import Claim
 from serfmp.model.handler_reports import ABSENT, SERF
 from serfmp.model.handler_runs import State
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from serfmp.discovery.http.handler_route import HandlerRoute
     from serfmp.discovery.http.outage_watch import OutageWatch
     from serfmp.discovery.listings import Listing
-    from serfmp.discovery.page.rollout_routes import RolloutRoutes
+    from serfmp.discovery.web_ui.rollout_routes import RolloutRoutes
     from serfmp.io.http_messages import HttpRequest, HttpResponse
 
 ROWS: Final = 8
 """Number of rows for each kind of problem."""
 
 SHORTEST_PAUSE: Final = 0.4
-"""Seconds after which the page asks again while a survey is under way."""
+"""Seconds after which the web UI asks again while a survey is under way."""
 
 _HANDLER_RANKS: Final = {state.value: state.rank for state in State}
 

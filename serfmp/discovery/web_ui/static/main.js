@@ -27,7 +27,7 @@ const SECTIONS = [
 /** Least time between two updates, so that a burst of changes costs one. */
 const UPDATE_MS = 100;
 
-/** Time for which the page tells of a gap after it has ended. */
+/** Time for which the web UI tells of a gap after it has ended. */
 const GAP_NOTICE_MS = 10000;
 
 /** Longer tokens would not fit into the head of a request. */

@@ -9,7 +9,7 @@ from serfmp.discovery.catalog import Catalog
 from serfmp.discovery.http.answers import to_json
 from serfmp.discovery.http.outage_watch import OutageWatch
 from serfmp.discovery.listings import InstanceKey, Listing
-from serfmp.discovery.page.timeline import Timeline, TimelineEntry
+from serfmp.discovery.web_ui.timeline import Timeline, TimelineEntry
 
 
 class WebUiFeed:

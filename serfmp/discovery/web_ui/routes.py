@@ -34,7 +34,7 @@ from serfmp.text.observations import Evidence, History, cause, sentence
 from serfmp.wire.address import join_host_port
 
 if TYPE_CHECKING:
-    from serfmp.discovery.page.rollout_routes import RolloutRoutes
+    from serfmp.discovery.web_ui.rollout_routes import RolloutRoutes
     from serfmp.model.definitions import Registration
     from serfmp.model.questions import Body
     from serfmp.model.values import ValueEntry
@@ -133,7 +133,7 @@ class WebUiRoutes:
         stored = {key: entry for key, entry in self._values.items() if entry.value is not None}
         require_synced(self._catalog.values_doubt, is_empty=not stored, is_list=True)
         entries = sorted((key, entry) for key, entry in stored.items() if wanted in {"", key})
-        # The page polls, and the list of a full store has megabytes.
+        # The web UI polls, and the list of a full store has megabytes.
         tag = f'"{hash(tuple((key, entry.rank) for key, entry in entries)):x}"'
         if request.headers.get("if-none-match", "").removeprefix("W/") == tag:  # a proxy that compresses weakens it
             return HttpResponse(304, b"", headers=(("ETag", tag),))
@@ -164,7 +164,7 @@ class WebUiRoutes:
     def rollout_routes(self) -> RolloutRoutes:
         """Return the rollout endpoints, which are loaded on first use."""
         if self._rollouts is None:
-            from serfmp.discovery.page.rollout_routes import RolloutRoutes
+            from serfmp.discovery.web_ui.rollout_routes import RolloutRoutes
 
             self._rollouts = RolloutRoutes(
                 self._child.loop, self._detector, self._catalog, self._values, self._wake, self._query_time

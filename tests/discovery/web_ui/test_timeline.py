@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from serfmp.discovery.page.timeline import (
+from serfmp.discovery.web_ui.timeline import (
     AGE_LIMIT,
     CATCH_UP_TIME,
     CHANGES_LIMIT,

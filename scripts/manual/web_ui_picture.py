@@ -1,4 +1,4 @@
-"""Make docs/images/web-ui.png: run the demo, stop a service and an agent, and take a picture of the page."""
+"""Make docs/images/web-ui.png: run the demo, stop a service and an agent, and take a picture of the web UI."""
 
 from __future__ import annotations
 

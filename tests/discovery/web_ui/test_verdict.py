@@ -2,7 +2,7 @@
 
 import pytest
 
-from serfmp.discovery.page.verdict import Facts, RolloutNews, judge
+from serfmp.discovery.web_ui.verdict import Facts, RolloutNews, judge
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-// The page's copy of the cluster, which the events of the stream keep current.
+// The web UI's copy of the cluster, which the events of the stream keep current.
 
 /** Return a key that sorts `web2` before `web10`. Comparing such keys is much faster than `Intl.Collator`. */
 export function natural(text) {

@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import expect
 
 from serfmp.client import Client
-from serfmp.discovery.page.timeline import EVENTS_LIMIT
+from serfmp.discovery.web_ui.timeline import EVENTS_LIMIT
 from tests.harness import eventually
 from tests.harness.commands import LIMIT_S, run_command
 from tests.harness.invented_members import fill

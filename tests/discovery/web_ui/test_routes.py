@@ -12,8 +12,8 @@ import pytest
 from serfmp.client import Client
 from serfmp.config.settings import AgentConfig
 from serfmp.discovery.http.access import Access
-from serfmp.discovery.page.rollout_routes import FOLLOWED_LIMIT, LISTED_LIMIT, PAUSE, select_listed
-from serfmp.discovery.page.routes import LOCAL_PERIOD
+from serfmp.discovery.web_ui.rollout_routes import FOLLOWED_LIMIT, LISTED_LIMIT, PAUSE, select_listed
+from serfmp.discovery.web_ui.routes import LOCAL_PERIOD
 from serfmp.rollout.messages import RolloutTask
 from serfmp.rollout.progress import RolloutStatus, RolloutSummary
 from serfmp.system.user import user_at_host
@@ -72,7 +72,7 @@ def read(directory, path, is_expected=lambda _answer: True):
 def test_the_files_need_no_token_and_the_data_do(launch, loopback, tmp_path):
     (tmp_path / "a.json").write_text('{"rpc_auth": "secret"}')
     directory = Directory(launch.serfmp, loopback, "a", extra=[f"-config-file={tmp_path}/a.json"])
-    files = list((ROOT / "serfmp/discovery/page/static").iterdir())
+    files = list((ROOT / "serfmp/discovery/web_ui/static").iterdir())
     assert "index.html" in [file.name for file in files]
     for file in files:
         reply = directory.get("/" if file.name == "index.html" else f"/static/{file.name}")

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from serfmp.discovery.http.answers import RequestError, describe_steps, json_response, to_json
 from serfmp.discovery.http.shared_results import KEPT_FOR, WATCH_PERIOD, Deliver, SharedResults
-from serfmp.discovery.page.missing import MissingByNode, describe_absent
-from serfmp.discovery.page.verdict import RolloutNews
+from serfmp.discovery.web_ui.missing import MissingByNode, describe_absent
+from serfmp.discovery.web_ui.verdict import RolloutNews
 from serfmp.errors import RemoteError, UserError
 from serfmp.io.http_messages import Wait
 from serfmp.model.members import MemberStatus

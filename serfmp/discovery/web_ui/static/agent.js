@@ -146,7 +146,7 @@ export class Agent {
     }
   }
 
-  /** An agent that does not know its cluster refuses the whole state. The page then shows its part, marked as such. */
+  /** An agent that does not know its cluster refuses the whole state. The web UI then shows its part, marked as such. */
   async #openStream(signal) {
     try {
       return await this.#get("events", signal);
@@ -188,7 +188,7 @@ export class Agent {
     const headers = token ? { "X-Consul-Token": bytes } : {};
     if (tag) headers["If-None-Match"] = tag;
     if (path.startsWith("events")) headers["X-Serfmp-Events"] = "outages";
-    // `fetch` refuses a relative address if that of the page contains a password.
+    // `fetch` refuses a relative address if that of the web UI contains a password.
     const address = new URL(path, location.origin + location.pathname);
     const response = await fetch(address, { headers, signal, cache: "no-store", redirect: "error" });
     if (response.status === 200 || response.status === 304) return response;

@@ -8,7 +8,7 @@ import pytest
 
 from tests.harness.agents import ROOT
 
-FILES = {path.relative_to(ROOT).as_posix(): path for path in (ROOT / "serfmp/discovery/page/static").iterdir()}
+FILES = {path.relative_to(ROOT).as_posix(): path for path in (ROOT / "serfmp/discovery/web_ui/static").iterdir()}
 
 
 def test_the_page_has_at_most_150_kb():
