@@ -23,7 +23,7 @@ STORE_SIZE = 1024 * 1024
 
 
 def measure(bench: Bench) -> None:
-    """Retained values."""
+    """Measure the key-value store."""
     table = bench.table(OURS)
     size = bench.choose(25, short=2)
     bench.log(f"starting {size} agents")

@@ -32,7 +32,7 @@ TOPICS: Final = {
         model.services.records:INSTANCES_LIMIT model.services.records:RECORD_LIMIT
         services.detector.exchange:RECORDS_LIMIT model.services.registry_rules:CHECKS_LIMIT""",
     "Key-value store": """
-        model.values:KEY_LIMIT values.limits:VALUE_LIMIT values.limits:KEYS_LIMIT values.limits:MAP_LIMIT
+        model.values:KEY_LIMIT values.limits:VALUE_LIMIT values.limits:KEYS_LIMIT values.limits:STORE_LIMIT
         values.limits:DELETED_LIMIT values.detector.writes:QUEUED_BYTES
         detector.stored_state:BYTE_RATE values.detector.writes:WRITE_RATE values.detector.writes:QUEUED_LIMIT""",
     "Rollouts": """

@@ -1,4 +1,4 @@
-"""Retained values with real agents: processes die, and other kinds of agents are in the cluster."""
+"""Measure the key-value store with real agents: processes die, and other kinds of agents are in the cluster."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Retained values and long responses through the clients, with real agents."""
+"""Measure the key-value store and long responses through the clients, with real agents."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ class World:
         self.release = IMAGE_RELEASE
         """The kept release, once there is one."""
         self.values: dict[str, str] = {}
-        """The retained values that each agent must have and apply."""
+        """The key-value store that each agent must have and apply."""
         self.webs: list[WebHost] = []
         self.twins: list[Host] = []
         """Further hosts without services, like the balancer's."""

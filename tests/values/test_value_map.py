@@ -7,7 +7,7 @@ import pytest
 from serfmp.errors import UserError
 from serfmp.model.values import validate_key
 from serfmp.values import value_map
-from serfmp.values.limits import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT
+from serfmp.values.limits import KEYS_LIMIT, STORE_LIMIT, VALUE_LIMIT
 from serfmp.values.value_map import TOMBSTONES_LIMIT, ValueMap, in_parts, read_entry
 
 CLOCK = 1_700_000_000_000
@@ -63,7 +63,7 @@ def test_an_entry_beyond_a_limit_is_invalid():
 
 
 @pytest.mark.parametrize(
-    ("count", "value"), [(KEYS_LIMIT, b"x"), (MAP_LIMIT // VALUE_LIMIT, bytes(VALUE_LIMIT))], ids=["keys", "bytes"]
+    ("count", "value"), [(KEYS_LIMIT, b"x"), (STORE_LIMIT // VALUE_LIMIT, bytes(VALUE_LIMIT))], ids=["keys", "bytes"]
 )
 def test_writes_stop_at_the_limit_and_merges_at_twice_as_much(count, value):
     values = empty_map()

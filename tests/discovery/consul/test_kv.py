@@ -1,4 +1,4 @@
-"""Retained values as Consul's keys, without a server."""
+"""Measure the key-value store as Consul's keys, without a server."""
 
 import json
 

@@ -13,7 +13,7 @@ import subprocess
 import pytest
 
 from serfmp.client import Client
-from serfmp.values.limits import KEYS_LIMIT, MAP_LIMIT, VALUE_LIMIT
+from serfmp.values.limits import KEYS_LIMIT, STORE_LIMIT, VALUE_LIMIT
 from tests.harness import eventually
 from tests.harness.commands import run_command
 from tests.harness.links import Link, linked_sites
@@ -184,7 +184,7 @@ def test_a_drain_excuses_only_its_own_service_on_its_own_host(shop):
 
 def test_a_full_store_alerts_until_there_is_room(shop):
     assert f"serfmp_values_keys[5m]) / {KEYS_LIMIT} " in RULES.read_text()
-    keys = MAP_LIMIT // VALUE_LIMIT
+    keys = STORE_LIMIT // VALUE_LIMIT
     agent, timeline = shop.start("a", shop.with_values("a")), Timeline(shop)
     with Client(str(agent.options.rpc)) as client:
         for number in range(keys):

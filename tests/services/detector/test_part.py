@@ -7,7 +7,7 @@ from serfmp.model.owned_tags import DRAINS_FILE
 from serfmp.model.registry_requests import DeregisterRequest
 from serfmp.services.detector.part import ServicesPart
 from serfmp.services.detector.saved import CHECKS_FILE, LISTS_FILE, REGISTRATIONS_FILE, SavedServices
-from serfmp.values.detector.retained import SavedValues
+from serfmp.values.detector.key_value_store import SavedValues
 from tests.detector.rig import OWN, OWN_ADDRESS, PORT, Rig
 
 

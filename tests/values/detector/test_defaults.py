@@ -3,7 +3,7 @@
 import pytest
 
 from serfmp.model.requests import NOT_WRITTEN, SetValueRequest
-from tests.values.detector.test_retained import ask, start, values
+from tests.values.detector.test_key_value_store import ask, start, values
 
 DEFAULT = SetValueRequest("a", b"default", is_default=True)
 

@@ -1,4 +1,4 @@
-// The retained values. The list has only the beginning of a long text, and a view of its own has all of it.
+// The key-value store. The list has only the beginning of a long text, and a view of its own has all of it.
 
 import { natural } from "./cluster.js";
 import { html } from "./dom.js";
