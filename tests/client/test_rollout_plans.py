@@ -6,11 +6,11 @@ import pytest
 
 from serfmp.client import ArgumentError, RolloutError
 from serfmp.client.rollouts import Rollouts
-from serfmp.rollout.kept import KeptRelease, encode_release, key_of
+from serfmp.rollout.desired_release import DesiredRelease, encode_release, key_of
 from serfmp.rollout.planning import RolloutOptions
 from tests.client.scripted_agent import create_member, create_value
 
-RELEASE = KeptRelease(name="deploy", payload=b"v2", id="0000abcd", serial=7, tags={"role": "web"}, previous=b"v1")
+RELEASE = DesiredRelease(name="deploy", payload=b"v2", id="0000abcd", serial=7, tags={"role": "web"}, previous=b"v1")
 
 
 @pytest.fixture

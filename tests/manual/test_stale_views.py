@@ -12,7 +12,7 @@ import pytest
 
 from serfmp.client import Client, Freshness, RolloutError, UnsureError
 from serfmp.client.rollouts import Rollouts
-from serfmp.rollout.kept import KeptRelease, encode_release, key_of
+from serfmp.rollout.desired_release import DesiredRelease, encode_release, key_of
 from serfmp.services.detector.saved import LISTS_FILE
 from tests.harness import NeverHeld, eventually
 from tests.harness.commands import run_command
@@ -196,7 +196,7 @@ class Readers:
         return [str(http_get(self.site.metrics, "/ready").status)]
 
     def catch_up(self):
-        release = KeptRelease(name="deploy", payload=b"v2", id="0123abcd", serial=1, nodes=("lb",))
+        release = DesiredRelease(name="deploy", payload=b"v2", id="0123abcd", serial=1, nodes=("lb",))
         self.client.set_value(key_of("deploy"), encode_release(release))
         try:
             standing = Rollouts(self.client).kept()["deploy"].hosts["lb"]

@@ -23,10 +23,10 @@ from random import Random
 from typing import Final
 
 from serfmp.errors import UserError
+from serfmp.rollout.desired_release import DesiredRelease, report_on
 from serfmp.rollout.driver import procedures, rollback
 from serfmp.rollout.driver.target import Phase
 from serfmp.rollout.driver.tracker import RolloutProgress
-from serfmp.rollout.kept import KeptRelease, report_on
 from serfmp.rollout.messages import ListRuns, RolloutPlan
 from serfmp.rollout.node.catch_up import ARRIVAL_TIME
 from serfmp.rollout.planning import RolloutOptions, make_plan
@@ -72,7 +72,7 @@ class FleetHistory:
         self._terminated: set[str] = set()
         self._plans: dict[str, RolloutPlan] = {}
         self._commands: list[SimulatedCommand] = []
-        self._kept: dict[str, KeptRelease] = {}
+        self._desired: dict[str, DesiredRelease] = {}
         """The releases that were stored, by ID."""
         self._passed_over: dict[str, set[str]] = {}
         """Maps each rollback's ID to the hosts that it missed, which must install its release later."""
@@ -148,15 +148,15 @@ class FleetHistory:
             skip=() if rng.randrange(6) else [rng.choice(self._webs).name],
             keep=bool(rng.randrange(5)),
         )
-        kept, members = self._balancer.releases.get(NAME), self._world.members(BALANCER)
+        desired, members = self._balancer.releases.get(NAME), self._world.members(BALANCER)
         try:
             plan = make_plan(
-                rollout, NAME, rollout.encode(), options, members, "", 0.0, follows=kept.serial if kept else 0
+                rollout, NAME, rollout.encode(), options, members, "", 0.0, follows=desired.serial if desired else 0
             )
         except UserError:  # no host is alive
             return
         if not (options.canary or options.force or rng.randrange(2)):
-            plan = rollback.convert(plan, (), kept)
+            plan = rollback.convert(plan, (), desired)
             self.counts["rolls back"] += 1
         if not self._world.find_doubt(BALANCER):
             self._plans[rollout] = plan
@@ -178,7 +178,7 @@ class FleetHistory:
         report, task = progress.report(), progress.plan.task
         self._say(f"reports {report.outcome} for {task.id}: {dict(report.counts)} {report.problems}")
         self.counts["takes in"] += len(progress.plan.targets) > task.size
-        self._require(task.id in self._kept or not (task.keep and report.outcome == "ok"), f"kept: {task.id} is not")
+        self._require(task.id in self._desired or not (task.keep and report.outcome == "ok"), f"kept: {task.id} is not")
 
     def _kill_command(self) -> None:
         if running := [command for command in self._commands if command.is_up]:
@@ -274,9 +274,9 @@ class FleetHistory:
         run = self._world.truth(task.id, web.name)
         return run.has_failed and not run.is_busy
 
-    def _on_keep(self, progress: RolloutProgress, release: KeptRelease) -> None:
+    def _on_keep(self, progress: RolloutProgress, release: DesiredRelease) -> None:
         self._say(f"keeps {release.id}")
-        self._kept[release.id] = release
+        self._desired[release.id] = release
         self._passed_over[release.id] = set(progress.find(Phase.PASSED_OVER))
         missed = [name for name in progress.counted if not self._world.truth(release.id, name).has_succeeded]
         tolerated = min(progress.plan.max_failures, len(progress.counted) - 1)
@@ -285,7 +285,7 @@ class FleetHistory:
     def _on_start(self, run: str, name: str) -> None:
         world = self._world
         self._runs[name].append(run)
-        release = self._kept.get(world.tasks[run].catches_up)
+        release = self._desired.get(world.tasks[run].catches_up)
         if release is None:
             self._say(f"starts {name} for {run}")
             return
@@ -307,7 +307,7 @@ class FleetHistory:
         self._require(not busy, f"turn: {name} begins beside {busy}")
         self._require(any(web.tags["svc.web"] == "80" for web in others), f"turn: {name} is the last instance")
 
-    def _find_later(self, name: str, release: KeptRelease) -> list[str]:
+    def _find_later(self, name: str, release: DesiredRelease) -> list[str]:
         """Return the IDs of the rollouts that ran on the host `name` and are newer than `release`."""
         later = [one for one in self._plans if one > release.id and self._world.truth(one, name).handler_runs]
         # Rollouts without a common target can run concurrently. Then the one that ends last is the later one.

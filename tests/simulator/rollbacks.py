@@ -93,7 +93,7 @@ class RollbackHistory:
             self._require(report.outcome is not RolloutOutcome.OK, "typo: it is ok")
         harmed = fleet.hosts.keys() - fleet.serving()
         self._require(len(harmed) <= 2, f"typo: it reaches {harmed}")
-        self._require(fleet.kept is not None and fleet.kept.payload != TYPO, "typo: it is desired")
+        self._require(fleet.desired is not None and fleet.desired.payload != TYPO, "typo: it is desired")
 
     def _disturb(self, *, may_patch: bool, may_deploy: bool) -> None:
         """Randomly start a competing rollout, or kill a rollback midway."""
@@ -123,7 +123,7 @@ class RollbackHistory:
         self._say(f"{report.outcome} is the outcome: {dict(report.counts)} {report.problems}")
         self._require(all(fleet.hosts[name].installed == GOOD for name in healthy), "honest: a host lacks the release")
         self._require(
-            fleet.kept is not None and fleet.kept.payload == GOOD, f"progress: not desired: {report.problems}"
+            fleet.desired is not None and fleet.desired.payload == GOOD, f"progress: not desired: {report.problems}"
         )
         return report
 

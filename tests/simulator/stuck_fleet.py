@@ -12,9 +12,9 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
+from serfmp.rollout.desired_release import DesiredRelease
 from serfmp.rollout.driver import procedures, rollback
 from serfmp.rollout.driver.tracker import RolloutProgress
-from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import RolloutPlan, RolloutTask
 from serfmp.rollout.node.run_host import RunEnd
 from serfmp.rollout.planning import RolloutOptions, make_plan
@@ -72,7 +72,7 @@ class ScriptedHost(SimulatedOrchestrationAgent):
         if not self.is_deaf:
             super().receive(query, respond)
 
-    def receive_release(self, release: KeptRelease) -> None:
+    def receive_release(self, release: DesiredRelease) -> None:
         """Record the release that this host should run, unless the host's worker process is hung."""
         if not self.is_deaf:
             super().receive_release(release)
@@ -144,7 +144,7 @@ class StuckFleet:
         self.pass_time(5)
 
     @property
-    def kept(self) -> KeptRelease | None:
+    def kept(self) -> DesiredRelease | None:
         """The release that hosts should run, if one was stored."""
         return self.balancer.releases.get(NAME)
 

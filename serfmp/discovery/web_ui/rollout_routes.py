@@ -24,11 +24,11 @@ from serfmp.model.owned_tags import ORCHESTRATION_FILTER, has_orchestration
 from serfmp.model.requests import QueryRequest
 from serfmp.model.values import RELEASES_PREFIX
 from serfmp.rollout.cluster import ClusterView, KnownMember
+from serfmp.rollout.desired_release import DesiredRelease, DesiredReport, read_releases, report_on
 from serfmp.rollout.driver import next_steps, status_queries
 from serfmp.rollout.driver.keep import find_admitted
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.driver.trouble import Sign, list_troubles, serves_other_release
-from serfmp.rollout.kept import KeptRelease, KeptReport, read_releases, report_on
 from serfmp.rollout.messages import (
     FAILURES,
     ID_PATTERN,
@@ -232,14 +232,14 @@ class RolloutRoutes:
         gather = Survey(ListRuns(wants_last_runs=True, history=history), tagged)
         summaries = yield from status_queries.summarize_all(gather, history)
         members, (releases, unreadable) = self._members(), read_releases(self._values.values())
-        kept = [report_on(one, members, gather.replies) for _, one in sorted(releases.items())]
+        desired = [report_on(one, members, gather.replies) for _, one in sorted(releases.items())]
         if history is History.LATEST:
-            news = _find_news(summaries, kept, gather.replies, members)
+            news = _find_news(summaries, desired, gather.replies, members)
             self._news = news._replace(absent=describe_absent(absent, summaries, releases))
             self._basis = set(tagged), absent
         fields = {
             "problems": grouped(gather.refusals) + unreadable,
-            "kept": list(map(_describe_kept, kept)),
+            "kept": list(map(_describe_desired, desired)),
             "releases": _describe_releases(gather.replies) if history is History.ALL else [],
         }
         if history is History.ALL:
@@ -262,9 +262,9 @@ class RolloutRoutes:
         progress.absorb_silence(set(progress.plan.participants) - tagged)
         if not (yield from status_queries.refresh(progress, living)):  # they may all be restarting
             return _describe_missing(rollout, f"No node of rollout {rollout} is responding"), len(living)
-        kept = read_releases(self._values.values())[0].get(plan.task.name)
-        report = next_steps.verify_kept(progress.report(), kept)
-        advice = yield from next_steps.find_remedies(report, kept, members)
+        desired = read_releases(self._values.values())[0].get(plan.task.name)
+        report = next_steps.verify_desired(progress.report(), desired)
+        advice = yield from next_steps.find_remedies(report, desired, members)
         counts = report.counts
         summary = _describe(RolloutSummary(replace(plan.task, size=len(report.nodes)), counts, (), report.status))
         return {
@@ -308,7 +308,7 @@ def _has_words(summary: RolloutSummary, nodes: Sequence[str], words: Sequence[st
 
 def _find_news(
     summaries: Sequence[RolloutSummary],
-    kept: Sequence[KeptReport],
+    desired: Sequence[DesiredReport],
     replies: Mapping[str, Reply],
     members: Sequence[KnownMember],
 ) -> RolloutNews:
@@ -319,17 +319,17 @@ def _find_news(
     failed = [one for one in ended if not FAILURES.isdisjoint(one.counts)]
     rejected = {node: [run for run in reply.last_runs if run.is_rejected] for node, reply in replies.items()}
     view = ClusterView(member for member in members if rejected.get(member.name))
-    troubles = list_troubles(unfinished, rejected, view, {one.release.name: one.release for one in kept})
+    troubles = list_troubles(unfinished, rejected, view, {one.release.name: one.release for one in desired})
     named = {one.task.id for one in failed}
     return RolloutNews(
         rollouts=[_describe(one) for one in (*unfinished, *failed)],
         lacking=[
             {**_describe_standing(node, standing), "release": _describe_release(report.release)}
-            for report in kept
+            for report in desired
             for node, standing in report.lacking.items()
         ],
         in_service=[one.seen for one in troubles if one.sign is Sign.IN_SERVICE and one.rollout not in named],
-        left_behind=sum(serves_other_release(report, node) for report in kept for node in report.lacking),
+        left_behind=sum(serves_other_release(report, node) for report in desired for node in report.lacking),
     )
 
 
@@ -389,7 +389,7 @@ def _describe_releases(replies: Mapping[str, Reply]) -> list[_Fields]:
     ]
 
 
-def _describe_kept(report: KeptReport) -> _Fields:
+def _describe_desired(report: DesiredReport) -> _Fields:
     release = report.release
     return {
         **_describe_release(release),
@@ -402,7 +402,7 @@ def _describe_kept(report: KeptReport) -> _Fields:
     }
 
 
-def _describe_release(release: KeptRelease) -> _Fields:
+def _describe_release(release: DesiredRelease) -> _Fields:
     return {"id": release.id, "name": release.name, "payload": release.payload.decode(errors="replace")}
 
 

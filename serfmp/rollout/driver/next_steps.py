@@ -11,9 +11,9 @@ from typing import Final
 
 from serfmp.model.doubt import REMOVE_FAILED
 from serfmp.rollout.cluster import KnownMember
+from serfmp.rollout.desired_release import DesiredRelease, DesiredReport
 from serfmp.rollout.driver import remedies, status_queries
 from serfmp.rollout.driver.remedies import Advice, Remedy, find_hung
-from serfmp.rollout.kept import KeptRelease, KeptReport
 from serfmp.rollout.messages import FAILURES, HostState, RunState
 from serfmp.rollout.planning import orchestration_members
 from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport
@@ -61,24 +61,26 @@ def advise(report: RolloutReport, *, is_resume: bool = False, skip: Sequence[str
     return [*advice, ("Continue", _command_for(report, "resume", skip) + flag), abort]
 
 
-def advise_catch_up(kept: KeptReport) -> Steps:
+def advise_catch_up(desired: DesiredReport) -> Steps:
     """Say what to do about hosts that lack the desired release, such as those that wait for a failed host."""
-    steps = describe(remedies.advise_catching_up(kept))
-    states = {node: standing.state for node, standing in kept.hosts.items()}
+    steps = describe(remedies.advise_catching_up(desired))
+    states = {node: standing.state for node, standing in desired.hosts.items()}
     waiting = [node for node, state in states.items() if state is HostState.WAITING]
     if not (waiting and HostState.FAILED in states.values()):
         return steps
     purpose = "Update the waiting hosts without repairing the failed ones first, if the release is good"
-    return [*steps, Remedy(purpose, kept.release.name, kept.release.payload, {"nodes": waiting}).advice]
+    return [*steps, Remedy(purpose, desired.release.name, desired.release.payload, {"nodes": waiting}).advice]
 
 
-def find_remedies(report: RolloutReport, kept: KeptRelease | None, members: Sequence[KnownMember]) -> Procedure[Advice]:
+def find_remedies(
+    report: RolloutReport, desired: DesiredRelease | None, members: Sequence[KnownMember]
+) -> Procedure[Advice]:
     """Suggest how to recover from a rollout, with a placeholder if no host remembers the previous release."""
-    if not remedies.needs_remedy(report, kept):
+    if not remedies.needs_remedy(report, desired):
         return Advice()
     plan = report.plan
-    found = yield from remedies.find_advice(report, kept, members)
-    if found.remedies or kept or plan.rollback:
+    found = yield from remedies.find_advice(report, desired, members)
+    if found.remedies or desired or plan.rollback:
         return found
     # The targets may be down, or have forgotten what they ran. The very first deploy has nothing to go back to.
     summaries, _ = yield from status_queries.list_all(orchestration_members(members))
@@ -96,15 +98,15 @@ def describe(advice: Advice) -> Steps:
     return [*repair, *output, *(one.advice for one in advice.remedies)]
 
 
-def verify_kept(report: RolloutReport, kept: KeptRelease | None) -> RolloutReport:
+def verify_desired(report: RolloutReport, desired: DesiredRelease | None) -> RolloutReport:
     """Mark a successful `-keep` rollout as unfinished if new hosts would still install an older release.
 
     That happens if the desired release was restored from a backup.
     """
     task = report.plan.task
-    if not (task.keep and report.outcome is RolloutOutcome.OK and kept and kept.precedes(task)):
+    if not (task.keep and report.outcome is RolloutOutcome.OK and desired and desired.precedes(task)):
         return report
-    problems = (*report.problems, f"new hosts will still install {kept.title}; run the rollout again")
+    problems = (*report.problems, f"new hosts will still install {desired.title}; run the rollout again")
     return dataclasses.replace(report, outcome=RolloutOutcome.UNFINISHED, problems=problems)
 
 

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from serfmp.rollout.cluster import ClusterView
-from serfmp.rollout.kept import KeptRelease, KeptReport
+from serfmp.rollout.desired_release import DesiredRelease, DesiredReport
 from serfmp.rollout.messages import HostState, LastRun, RunState
 from serfmp.rollout.progress import RolloutStatus, RolloutSummary
 from serfmp.rollout.texts import names, release_label
@@ -43,7 +43,7 @@ def list_troubles(
     summaries: Sequence[RolloutSummary],
     rejected: Mapping[str, Sequence[LastRun]],
     view: ClusterView,
-    releases: Mapping[str, KeptRelease],
+    releases: Mapping[str, DesiredRelease],
 ) -> Iterator[Trouble]:
     """Yield the rollouts that may need attention, starting with the unfinished ones.
 
@@ -62,9 +62,9 @@ def list_troubles(
     groups: defaultdict[tuple[str, str, Sign], list[str]] = defaultdict(list)
     for node, runs in rejected.items():
         for run in runs:
-            kept = releases.get(run.name)
-            is_down = view.is_down(node, kept.service if kept else "")
-            serves_desired = not is_down and kept is not None and kept.payload == run.payload
+            desired = releases.get(run.name)
+            is_down = view.is_down(node, desired.service if desired else "")
+            serves_desired = not is_down and desired is not None and desired.payload == run.payload
             if run.name not in unfinished and not serves_desired:
                 sign = Sign.OUT_OF_SERVICE if is_down else Sign.IN_SERVICE
                 groups[run.id, f"{run.name} {release_label(run.payload)}", sign].append(node)
@@ -73,7 +73,7 @@ def list_troubles(
         yield Trouble(rollout, sign, f"{release} failed or was aborted, {state} on {names(group)}")
 
 
-def serves_other_release(report: KeptReport, node: str) -> bool:
+def serves_other_release(report: DesiredReport, node: str) -> bool:
     """Return whether a host that was excluded with -skip still gets requests, but lacks the desired release."""
     run = report.last_runs.get(node)
     has_other = run is not None and (run.payload != report.release.payload or run.state in INCOMPLETE)

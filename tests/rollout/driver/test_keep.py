@@ -37,13 +37,13 @@ def test_a_newcomer_that_fails_stops_the_rollout_and_later_commands_know_it():
     progress, (late, _) = begin_and_add(operator, "cd", **KEEP)
     first_plan = progress.plan
     fail_handlers(late)
-    assert (states(operator.finish(progress)), operator.kept()) == ("a:ok b:ok c:failed d:waiting", None)
+    assert (states(operator.finish(progress)), operator.desired()) == ("a:ok b:ok c:failed d:waiting", None)
     shown = RolloutProgress(first_plan)
     operator.inquire(keep.find_admitted(shown, operator.world.members()))
     assert shown.plan.targets == tuple("abcd")
     assert operator.finish(operator.launch(first_plan, procedures.resume)).outcome == "failed"
     assert operator.finish(operator.launch(first_plan, procedures.resume, ["c"])).outcome == "ok"
-    assert (operator.kept().payload, operator.kept().skipped) == (b"v2", ("c",))
+    assert (operator.desired().payload, operator.desired().skipped) == (b"v2", ("c",))
 
 
 def test_a_newcomer_without_the_handler_stops_the_rollout_until_it_has_one():
@@ -63,7 +63,7 @@ def test_a_newcomer_does_not_go_back_to_a_release_that_was_kept_after_the_plan_w
     operator = Operator("ab")
     plan = plan_for(operator.world, 9, payload=b"v3", nodes=["[bc]"], **KEEP)
     operator.roll(payload=b"v2", skip=["b"], **KEEP)
-    older, late = operator.kept(), operator.add("c")
+    older, late = operator.desired(), operator.add("c")
     assert states(operator.finish(operator.launch(plan, procedures.begin))) == "b:ok c:ok"
     late.receive_release(older)
     pass_time(operator, 60)
@@ -77,4 +77,4 @@ def test_a_rollout_that_was_aborted_after_its_last_run_takes_in_no_host():
     operator.wait(lambda: progress.targets["a"].stored.state == "ok")
     operator.launch(progress.plan, lambda other, _host: procedures.abort(other))
     operator.wait(lambda: not driver.is_up)
-    assert (operator.started(), operator.kept()) == ("a", None)
+    assert (operator.started(), operator.desired()) == ("a", None)

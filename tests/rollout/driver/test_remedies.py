@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
+from serfmp.rollout.desired_release import DesiredRelease
 from serfmp.rollout.driver.remedies import needs_remedy, undo
-from serfmp.rollout.kept import KeptRelease
 from serfmp.rollout.messages import LastRun, NodeStatus, RunState
 from serfmp.rollout.progress import RolloutOutcome, RolloutReport
 from tests.rollout.world import make_world, plan_for
 
-V1 = KeptRelease(name="deploy", payload=b"v1", id="0000000a", serial=7)
+V1 = DesiredRelease(name="deploy", payload=b"v1", id="0000000a", serial=7)
 
 
 def ran(payload, previous=b"", *, is_rejected=False):
@@ -29,9 +29,9 @@ def ran(payload, previous=b"", *, is_rejected=False):
         (replace(V1, payload=b"bad", previous=b"worse", undoes_previous=True), [ran(b"bad", b"worse")], []),
     ],
 )
-def test_a_rollback_goes_to_what_most_hosts_ran_and_never_to_a_rejected_release(kept, runs, suggested):
+def test_a_rollback_goes_to_what_most_hosts_ran_and_never_to_a_rejected_release(desired, runs, suggested):
     plan = plan_for(make_world("abc"), 1, payload=b"bad")
-    assert [one.payload for one in undo(plan, kept, dict(zip("abc", runs, strict=False)))] == suggested
+    assert [one.payload for one in undo(plan, desired, dict(zip("abc", runs, strict=False)))] == suggested
 
 
 @pytest.mark.parametrize(

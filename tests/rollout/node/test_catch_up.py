@@ -263,7 +263,7 @@ def test_an_upgrade_does_not_undo_a_later_rollout_that_an_older_agent_has_run():
     operator = deployed()
     late = operator.add("c")
     plan = plan_for(operator.world, 9, payload=b"v3", nodes=["c"])
-    plan = replace(plan, task=replace(plan.task, follows=operator.kept().serial))
+    plan = replace(plan, task=replace(plan.task, follows=operator.desired().serial))
     operator.finish(operator.launch(plan, procedures.begin))
     run = decode(late.files[plan.task.id], StoredRun)
     late.files[run.id] = encode(replace(run, follows=0, task=replace(run.task, follows=0)))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from serfmp.rollout.kept import KeptRelease
+from serfmp.rollout.desired_release import DesiredRelease
 from serfmp.rollout.messages import ENTRIES_LIMIT, EndRun, ListRuns, StartRun, claims, decode, encode, pack_plan
 from serfmp.rollout.node.run_store import StoredRun
 from tests.rollout.world import Operator, claim, make_world, plan_for, send
@@ -17,8 +17,8 @@ def test_refused_rollouts_do_not_push_the_history_out_of_the_records():
     for number in range(1000, 1100):
         send(world, EndRun(f"{number:08x}"))
     assert len(world.nodes["a"].files) == ENTRIES_LIMIT
-    kept = [int(entry.task.id, 16) for entry in send(world, ListRuns()).entries]
-    assert kept == list(range(22, ENTRIES_LIMIT + 5))
+    desired = [int(entry.task.id, 16) for entry in send(world, ListRuns()).entries]
+    assert desired == list(range(22, ENTRIES_LIMIT + 5))
 
 
 @pytest.mark.parametrize("fields", [9, None])
@@ -27,8 +27,8 @@ def test_a_clone_holds_no_name_also_with_a_record_of_level_0(fields):
     operator.roll(nodes=["a|b"], canary=1, pause=True)
     for rollout, content in operator.nodes["a"].files.items():
         record = decode(content, StoredRun)
-        kept = [getattr(record, name) for name in record.__struct_fields__[:fields]]
-        operator.nodes["c"].files[rollout] = encode(StoredRun(*kept))
+        desired = [getattr(record, name) for name in record.__struct_fields__[:fields]]
+        operator.nodes["c"].files[rollout] = encode(StoredRun(*desired))
     operator.nodes["c"].restart()
     assert operator.roll(nodes=["c"]).outcome == "ok"
 
@@ -66,6 +66,6 @@ def test_a_node_refuses_to_forget_that_it_has_a_desired_release(is_desired):
     for number in range(ENTRIES_LIMIT):
         assert run_on_a(world, number, f"app{number}", keep=True) == ""
         if is_desired:
-            release = KeptRelease(name=f"app{number}", payload=b"v1", id=f"{number:08x}", serial=1)
+            release = DesiredRelease(name=f"app{number}", payload=b"v1", id=f"{number:08x}", serial=1)
             world.nodes["a"].releases[release.name] = release
     assert ("-forget" in run_on_a(world, 99, "another")) == is_desired

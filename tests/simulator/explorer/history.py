@@ -403,14 +403,14 @@ class History:
         payload, given, is_rollback, kill, replaces = line
         if name == NAME:
             self._typed = line
-        kept, members, home = self._home.releases.get(name), self._world.members(), self._home.name
+        desired, members, home = self._home.releases.get(name), self._world.members(), self._home.name
         self._say(f"$ rollout {name} {payload.decode()}{' -rollback' if is_rollback else ''}")
         if doubt := self._world.find_doubt(home):
             self._say(f"refused: {doubt}")
             return None
         try:
-            options = rollback.make_options(given, kept, members) if is_rollback else RolloutOptions(**given)
-            rollout, follows = f"{next(self._ids):08x}", kept.serial if kept else 0
+            options = rollback.make_options(given, desired, members) if is_rollback else RolloutOptions(**given)
+            rollout, follows = f"{next(self._ids):08x}", desired.serial if desired else 0
             plan = make_plan(
                 rollout,
                 name,
@@ -430,9 +430,9 @@ class History:
                 self._add_violation("question: a repair is held up")
             return self._begin(line._replace(options={**given, "drain": DRAIN}), name)
         if is_rollback:
-            plan = rollback.convert(plan, given, kept)
-        elif kept and options.keep is None:
-            plan = kept.renew(plan, members)
+            plan = rollback.convert(plan, given, desired)
+        elif desired and options.keep is None:
+            plan = desired.renew(plan, members)
         return self._launch(plan, lambda one: procedures.begin(one.progress, one, replace=replaces, kill=kill))
 
     def _launch(
@@ -554,7 +554,11 @@ class History:
         report, task = command.progress.report(), command.progress.plan.task
         is_alone = not any(other.is_up for other in self._commands if other is not command)
         if report.outcome is RolloutOutcome.OK and is_alone:
-            if (kept := self._home.releases.get(NAME)) and kept.payload != task.payload and not report.plan.left_out:
+            if (
+                (desired := self._home.releases.get(NAME))
+                and desired.payload != task.payload
+                and not report.plan.left_out
+            ):
                 self._add_violation("desired: new hosts install another release")
             # The other rollout may end while this one still spreads its verdict. It then reports the failure itself.
             taken = re.findall(r"another rollout has taken (\w) out of service", " ".join(report.warnings))
@@ -578,8 +582,8 @@ class History:
         has_started = any(status.started for status in report.nodes.values())
         has_witness = any(host.is_up and not (host.is_firewalled or host.is_stopped) for host in self._hosts)
         has_changed_host = has_started and has_witness and any(host.installed == NEW for host in self._hosts)
-        kept = self._home.releases.get(NAME)
-        is_unfinished = report.outcome is not RolloutOutcome.OK and not (kept and kept.id == task.id)
+        desired = self._home.releases.get(NAME)
+        is_unfinished = report.outcome is not RolloutOutcome.OK and not (desired and desired.id == task.id)
         is_due = task.payload == NEW and is_last and has_changed_host and is_unfinished and not report.is_ended
         is_due |= task.payload == NEW and has_changed_host and command.progress.is_aborted and not report.problems
         is_due &= not task.rollback

@@ -6,18 +6,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from serfmp.rollout.cluster import ClusterView, KnownMember
+from serfmp.rollout.desired_release import DesiredRelease, report_on
 from serfmp.rollout.driver import keep, status_queries
 from serfmp.rollout.driver.remedies import Advice, advise_catching_up, find_advice
 from serfmp.rollout.driver.tracker import RolloutProgress
 from serfmp.rollout.driver.trouble import list_troubles
-from serfmp.rollout.kept import KeptRelease, report_on
 from serfmp.rollout.messages import History, ListRuns, unpack_plan
 from serfmp.rollout.planning import orchestration_members
 from serfmp.rollout.progress import RolloutStatus
 from serfmp.rollout.steps import Procedure, Survey
 
 
-def read_show(name: str, members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
+def read_show(name: str, members: Sequence[KnownMember], releases: Mapping[str, DesiredRelease]) -> Procedure[Advice]:
     """Return the recovery advice that `serfmp rollout -show NAME` would print."""
     summaries, _ = yield from status_queries.list_all(orchestration_members(members))
     named = [one for one in summaries if one.task.name == name]
@@ -26,7 +26,7 @@ def read_show(name: str, members: Sequence[KnownMember], releases: Mapping[str, 
     return advice or (yield from _advise_catching_up(members, releases))
 
 
-def read_doctor(members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
+def read_doctor(members: Sequence[KnownMember], releases: Mapping[str, DesiredRelease]) -> Procedure[Advice]:
     """Return the first recovery suggestion that `serfmp doctor` would print."""
     survey = Survey(ListRuns(wants_last_runs=True, history=History.OPEN), orchestration_members(members))
     summaries = yield from status_queries.summarize_all(survey, History.OPEN)
@@ -37,14 +37,14 @@ def read_doctor(members: Sequence[KnownMember], releases: Mapping[str, KeptRelea
     return (yield from _advise_catching_up(members, releases))
 
 
-def _advise_catching_up(members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
+def _advise_catching_up(members: Sequence[KnownMember], releases: Mapping[str, DesiredRelease]) -> Procedure[Advice]:
     survey = Survey(ListRuns(wants_last_runs=True, history=History.NONE), orchestration_members(members))
     yield survey
     found = (advise_catching_up(report_on(release, members, survey.replies)) for release in releases.values())
     return next(filter(None, found), Advice())
 
 
-def _advise(rollout: str, members: Sequence[KnownMember], releases: Mapping[str, KeptRelease]) -> Procedure[Advice]:
+def _advise(rollout: str, members: Sequence[KnownMember], releases: Mapping[str, DesiredRelease]) -> Procedure[Advice]:
     progress = RolloutProgress(unpack_plan((yield from status_queries.find(rollout, orchestration_members(members)))))
     if progress.plan.task.keep:
         yield from keep.find_admitted(progress, members)

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from serfmp.client import ClientError
 from serfmp.client.advice import as_command, suggest, with_address
 from serfmp.client.rollouts import Rollouts
+from serfmp.rollout.desired_release import DesiredRelease, DesiredReport
 from serfmp.rollout.driver import next_steps, remedies
 from serfmp.rollout.driver.remedies import needs_remedy
-from serfmp.rollout.kept import KeptRelease, KeptReport
 from serfmp.rollout.progress import ProblemKind, RolloutOutcome, RolloutReport, RolloutStatus
 
 Advice = list[tuple[str, str]]
@@ -24,10 +24,10 @@ def advise(report: RolloutReport, *, is_resume: bool, skip: Sequence[str], force
     return _with_addresses(next_steps.advise(report, is_resume=is_resume, skip=skip, force=force))
 
 
-def advise_rollback(rollouts: Rollouts, report: RolloutReport, kept: KeptRelease | None) -> Advice:
+def advise_rollback(rollouts: Rollouts, report: RolloutReport, desired: DesiredRelease | None) -> Advice:
     """Suggest commands to roll back an unfinished deploy, or to finish a rollback.
 
-    Callers should print these first. If the agent cannot be queried, they are based on `kept`, the release last
+    Callers should print these first. If the agent cannot be queried, they are based on `desired`, the release last
     deployed with `-keep`.
     """
     try:
@@ -37,22 +37,22 @@ def advise_rollback(rollouts: Rollouts, report: RolloutReport, kept: KeptRelease
             stopped = [one.task.id for one in unfinished if one.status is not RolloutStatus.RUNNING]
             found = rollouts.advice(rollouts.show(stopped[-1])) if stopped else found
     except ClientError:
-        return advise_without_agent(report, kept)
+        return advise_without_agent(report, desired)
     return _with_addresses(next_steps.describe(found))
 
 
-def advise_without_agent(report: RolloutReport, kept: KeptRelease | None) -> Advice:
-    """Suggest rollback commands without querying an agent. `kept` is the release last deployed with `-keep`."""
-    if not needs_remedy(report, kept) or report.outcome is RolloutOutcome.REFUSED:
+def advise_without_agent(report: RolloutReport, desired: DesiredRelease | None) -> Advice:
+    """Suggest rollback commands without querying an agent. `desired` is the release last deployed with `-keep`."""
+    if not needs_remedy(report, desired) or report.outcome is RolloutOutcome.REFUSED:
         return []
     if report.plan.rollback:  # only the hosts know whether its version works
         return [("To see how to go on", command_for(report, "show"))]
-    return _with_addresses([one.advice for one in remedies.undo(report.plan, kept, {})])
+    return _with_addresses([one.advice for one in remedies.undo(report.plan, desired, {})])
 
 
-def advise_catch_up(kept: KeptReport) -> Advice:
+def advise_catch_up(desired: DesiredReport) -> Advice:
     """Say what to do about hosts that lack the desired release."""
-    return _with_addresses(next_steps.advise_catch_up(kept))
+    return _with_addresses(next_steps.advise_catch_up(desired))
 
 
 def command_for(report: RolloutReport, mode: str, skip: Sequence[str] = ()) -> str:

@@ -48,7 +48,7 @@ export const lackingTable = (hosts) => table(LACKING_COLUMNS, hosts, (row) => `$
 
 const previous = (one) => one.previous && [ui.code(one.previous), one.undoes_previous && ui.faint(" rolled back")];
 
-const KEPT_COLUMNS = [
+const DESIRED_COLUMNS = [
   { title: "Release", cell: releaseName },
   {
     title: "Rollout",
@@ -63,12 +63,12 @@ const KEPT_COLUMNS = [
   },
 ];
 
-function keptCards(route, kept = []) {
-  const releases = filterShown(route, KEPT_COLUMNS, kept);
-  const lacking = kept.flatMap((release) => release.lacking.map((host) => ({ ...host, release })));
+function desiredCards(route, desired = []) {
+  const releases = filterShown(route, DESIRED_COLUMNS, desired);
+  const lacking = desired.flatMap((release) => release.lacking.map((host) => ({ ...host, release })));
   const hosts = filterShown(route, LACKING_COLUMNS, lacking);
-  const advice = ui.advice(kept.flatMap((release) => release.advice));
-  const listed = table(KEPT_COLUMNS, releases, (release) => release.name);
+  const advice = ui.advice(desired.flatMap((release) => release.advice));
+  const listed = table(DESIRED_COLUMNS, releases, (release) => release.name);
   return [
     releases.length > 0 && ui.card("Desired releases", null, listed),
     hosts.length > 0 &&
@@ -122,9 +122,9 @@ export function rolloutsView({ cluster, agent, route }) {
   };
   // Only the agent knows the older rollouts, and the nodes of each.
   const list = ui.card(null, null, ui.answer(q ? agent.poll(`rollouts?${new URLSearchParams({ q })}`) : poll, show));
-  const { kept, releases, problems = [] } = poll.data ?? {};
+  const { kept: desired, releases, problems = [] } = poll.data ?? {};
   const filter = ui.controls(ui.search(route, "name, release, state, node or ID"));
-  return [title, filter, ...keptCards(route, kept), list, releasesCard(route, releases), problemList(problems)];
+  return [title, filter, ...desiredCards(route, desired), list, releasesCard(route, releases), problemList(problems)];
 }
 
 const NODE_COLUMNS = [

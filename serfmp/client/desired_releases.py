@@ -11,9 +11,9 @@ from serfmp.model.doubt import REMOVE_FAILED
 from serfmp.model.stats import AgentStats
 from serfmp.model.value_status import ValueState, ValueStatus
 from serfmp.model.values import RELEASES_PREFIX
+from serfmp.rollout.desired_release import DesiredRelease, encode_release, key_of, read_releases
 from serfmp.rollout.driver.keep import make_release
 from serfmp.rollout.driver.tracker import RolloutProgress
-from serfmp.rollout.kept import KeptRelease, encode_release, key_of, read_releases
 from serfmp.rollout.messages import RolloutPlan, RunState
 from serfmp.rollout.progress import ProblemKind
 from serfmp.rollout.texts import filter_flags, names
@@ -35,17 +35,17 @@ def find_obstacle(stats: AgentStats) -> str:
     return stats.values_doubt if stats.has_store else NO_VALUES
 
 
-def read(client: Client) -> tuple[dict[str, KeptRelease], list[str]]:
+def read(client: Client) -> tuple[dict[str, DesiredRelease], list[str]]:
     """Return the releases that hosts should run, by rollout name, and any decoding errors."""
     return read_releases(client.list_values(RELEASES_PREFIX))
 
 
-def read_known(client: Client) -> dict[str, KeptRelease]:
+def read_known(client: Client) -> dict[str, DesiredRelease]:
     """Return the releases that hosts should run, by rollout name; empty if the store is disabled or unsynced."""
     return {} if find_obstacle(AgentStats(client.stats())) else read(client)[0]
 
 
-def find(client: Client, name: str) -> KeptRelease | None:
+def find(client: Client, name: str) -> DesiredRelease | None:
     """Return the release that hosts should run for the rollout `name`, or None if unknown."""
     return read_known(client).get(name)
 
@@ -138,25 +138,27 @@ def _describe_replacement(status: ValueStatus) -> str:
     return ""
 
 
-def find_warnings(plan: RolloutPlan, kept: KeptRelease) -> list[str]:
+def find_warnings(plan: RolloutPlan, desired: DesiredRelease) -> list[str]:
     """Return warnings about how a new rollout conflicts with the existing desired release of the same name."""
     task = plan.task
     if not task.keep:
         text = (
-            f"new hosts will still install the desired release, {kept.title}; to change that, run this rollout "
+            f"new hosts will still install the desired release, {desired.title}; to change that, run this rollout "
             "with -keep on all hosts"
         )
-        return [text] if task.payload != kept.payload else []
-    covers_nodes = not plan.nodes or (kept.nodes and set(kept.nodes) <= set(plan.nodes))
-    if plan.renews or (covers_nodes and plan.tags.items() <= kept.tags.items() and task.service in {"", kept.service}):
+        return [text] if task.payload != desired.payload else []
+    covers_nodes = not plan.nodes or (desired.nodes and set(desired.nodes) <= set(plan.nodes))
+    if plan.renews or (
+        covers_nodes and plan.tags.items() <= desired.tags.items() and task.service in {"", desired.service}
+    ):
         return []
     new = shell_line(*filter_flags(plan.nodes, plan.tags, task.service))
-    old = shell_line(*filter_flags(kept.nodes, kept.tags, kept.service))
+    old = shell_line(*filter_flags(desired.nodes, desired.tags, desired.service))
     text = (
-        f"this rollout replaces the desired release, {kept.title}, so new hosts will not get a release unless they "
+        f"this rollout replaces the desired release, {desired.title}, so new hosts will not get a release unless they "
         f"match {new}; to restore the previous selection, deploy with -keep and {old or 'no filter'}"
     )
-    is_same_service = bool(task.service) and task.service == kept.service
+    is_same_service = bool(task.service) and task.service == desired.service
     if not is_same_service:  # tags and node names can select another service, too
         text += ". Each service needs its own rollout name, or -rollback acts on the one that was deployed last"
     return [text]

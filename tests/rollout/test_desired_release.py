@@ -11,16 +11,23 @@ from serfmp.doctor.rollouts import describe_failing, judge_release
 from serfmp.errors import UserError
 from serfmp.model.values import ValueEntry, validate_key
 from serfmp.rollout.cluster import ClusterView, KnownMember
+from serfmp.rollout.desired_release import (
+    DesiredRelease,
+    DesiredReport,
+    encode_release,
+    key_of,
+    read_releases,
+    report_on,
+)
 from serfmp.rollout.driver import procedures
 from serfmp.rollout.driver.next_steps import advise_catch_up
 from serfmp.rollout.driver.slot import advise_skip
 from serfmp.rollout.driver.tracker import RolloutProgress
-from serfmp.rollout.kept import KeptRelease, KeptReport, encode_release, key_of, read_releases, report_on
 from serfmp.rollout.messages import HostState, LastRun, Reply, RunEntry, RunState, Standing
 from serfmp.rollout.progress import ProblemKind
 from tests.rollout.world import KEEP, Operator, fail_handlers, plan_for
 
-RELEASE = KeptRelease(name="deploy", payload=b"v2", id="0000000a", serial=7)
+RELEASE = DesiredRelease(name="deploy", payload=b"v2", id="0000000a", serial=7)
 LATER_RUN = RunEntry(plan_for(Operator("a").world, 11).task, {RunState.OK: 1}, True)
 
 
@@ -94,7 +101,7 @@ def test_a_rollout_that_fails_or_is_aborted_in_its_last_run_stores_nothing():
     operator.wait(lambda: operator.world.truth(progress.plan.task.id, "a").is_in_handler)
     operator.launch(progress.plan, lambda other, _host: procedures.abort(other))
     operator.wait(lambda: not driver.is_up)
-    assert (progress.report().outcome, operator.kept()) == ("unfinished", None)
+    assert (progress.report().outcome, operator.desired()) == ("unfinished", None)
 
 
 def test_a_write_that_is_not_verified_leaves_the_rollout_open_for_a_resume():
@@ -103,17 +110,17 @@ def test_a_write_that_is_not_verified_leaves_the_rollout_open_for_a_resume():
     operator.command.keep = lambda _progress: (ProblemKind.NONE, "b did not confirm the write")
     report = operator.finish(progress)
     assert (report.outcome, report.status, operator.listed()) == ("unfinished", "stopped", "stopped")
-    assert (operator.resume(report).outcome, operator.kept().id, operator.started()) == ("ok", "00000001", "ab")
+    assert (operator.resume(report).outcome, operator.desired().id, operator.started()) == ("ok", "00000001", "ab")
 
 
 def test_a_clock_that_was_set_back_does_not_make_a_release_older():
     operator = Operator("ab")
     operator.roll(**KEEP)
-    first = operator.kept()
+    first = operator.desired()
     progress = operator.begin(**KEEP)
     operator.command.wall_offset = 1e6
     operator.finish(progress)
-    assert operator.kept().serial > first.serial
+    assert operator.desired().serial > first.serial
 
 
 def test_an_agent_in_doubt_does_not_say_that_all_hosts_have_the_release():
@@ -123,7 +130,7 @@ def test_an_agent_in_doubt_does_not_say_that_all_hosts_have_the_release():
 @pytest.mark.parametrize("state", HostState)
 def test_the_doctor_warns_of_exactly_the_hosts_that_fail_show(state):
     hosts = {node: Standing("deploy", RELEASE.id, one) for node, one in (("a", HostState.CURRENT), ("b", state))}
-    report = KeptReport(RELEASE, hosts)
+    report = DesiredReport(RELEASE, hosts)
     assert (judge_release(report)[0] is Status.OK) == report.is_complete == (state in {"current", "later", "skipped"})
 
 
@@ -131,7 +138,7 @@ def test_the_doctor_warns_of_exactly_the_hosts_that_fail_show(state):
     ("state", "step"), [(HostState.RUNNING, "Wait for it"), (HostState.FAILED, "Fix the cause")], ids=str
 )
 def test_the_doctor_and_show_give_the_same_advice_for_a_host_that_catches_up(state, step):
-    report = KeptReport(RELEASE, {"b": Standing("deploy", RELEASE.id, state)})
+    report = DesiredReport(RELEASE, {"b": Standing("deploy", RELEASE.id, state)})
     (statement, _), (_, output) = advise_catch_up(report)
     assert (f"on b. {step}" in statement, output) == (True, "serfmp rollout -show deploy -output b")
     assert judge_release(report)[2].startswith(statement)
@@ -139,20 +146,20 @@ def test_the_doctor_and_show_give_the_same_advice_for_a_host_that_catches_up(sta
 
 @pytest.mark.parametrize("state", [HostState.WAITING, HostState.UNKNOWN, HostState.UNABLE])
 def test_the_doctor_asks_for_a_handler_only_where_one_is_missing(state):
-    report = KeptReport(RELEASE, {"b": Standing("deploy", RELEASE.id, state)})
+    report = DesiredReport(RELEASE, {"b": Standing("deploy", RELEASE.id, state)})
     assert ("add the handler" in judge_release(report)[2]) == (state is HostState.UNABLE)
 
 
 def test_a_host_that_is_catching_up_does_not_hide_one_that_lacks_the_handler():
     states = {"a": HostState.RUNNING, "b": HostState.UNABLE}
-    report = KeptReport(RELEASE, {node: Standing("deploy", RELEASE.id, state) for node, state in states.items()})
+    report = DesiredReport(RELEASE, {node: Standing("deploy", RELEASE.id, state) for node, state in states.items()})
     assert all(step in judge_release(report)[2] for step in ("Wait for it", "add the handler"))
 
 
 @pytest.mark.parametrize(("begun", "has_output"), [("0000000b", False), ("0000000c", True)])
 def test_the_output_of_an_attempt_is_offered_only_once_its_handler_has_begun(begun, has_output):
     hosts = {"b": Standing("deploy", RELEASE.id, HostState.RUNNING, run="0000000c")}
-    report = KeptReport(RELEASE, hosts, last_runs={"b": LastRun("deploy", begun, b"v1", RunState.RUNNING)})
+    report = DesiredReport(RELEASE, hosts, last_runs={"b": LastRun("deploy", begun, b"v1", RunState.RUNNING)})
     assert any("-output b" in command for _, command in advise_catch_up(report)) == has_output
 
 
@@ -190,7 +197,7 @@ def test_advice_to_skip_a_failed_host_names_its_price(keep):
 def test_the_doctor_warns_of_a_skipped_host_only_while_it_serves_without_the_release(payload, state, idle, status):
     hosts = {"a": Standing("deploy", RELEASE.id, HostState.CURRENT), "b": Standing("deploy", "", HostState.SKIPPED)}
     runs = {"b": LastRun("deploy", "00000001", payload, RunState(state))}
-    found, seen, _ = judge_release(KeptReport(RELEASE, hosts, "", runs, frozenset(idle)))
+    found, seen, _ = judge_release(DesiredReport(RELEASE, hosts, "", runs, frozenset(idle)))
     verb = "last attempted" if state in {"failed", "interrupted"} else "is running"
     assert (found.value, f"{verb} {payload.decode()}" in seen) == (status, True)
 
@@ -201,7 +208,7 @@ def test_the_doctor_warns_of_a_skipped_host_only_while_it_serves_without_the_rel
 )
 def test_doctor_suggests_the_previous_release_for_a_host_that_fails_with_the_desired_one(tag, changes, is_suggested):
     release = replace(RELEASE, previous=b"v1", **changes)
-    report = KeptReport(release, {"a": Standing("deploy", release.id, HostState.CURRENT)})
+    report = DesiredReport(release, {"a": Standing("deploy", release.id, HostState.CURRENT)})
     found = describe_failing(report, ClusterView([KnownMember("a", "alive", {"svc.web": tag})]))
     assert [advice.partition("roll back with ")[2] for _, advice in found] == [
         "serfmp rollout deploy v1 -rollback"

@@ -47,10 +47,10 @@ from serfmp.rollout.steps import SILENT
 from serfmp.rollout.texts import release_label
 
 _PAYLOADS: Final = ("payload", "previous")
-"""The `KeptRelease` fields that hold bytes and are stored as JSON strings."""
+"""The `DesiredRelease` fields that hold bytes and are stored as JSON strings."""
 
 
-class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
+class DesiredRelease(msgspec.Struct, frozen=True, kw_only=True):
     """The release that all hosts matching `nodes`, `tags` and `service` should run.
 
     Most fields are copied from the rollout that deployed it. Times are in seconds.
@@ -131,10 +131,10 @@ class KeptRelease(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class KeptReport:
+class DesiredReport:
     """Each host's progress in installing the release that it should run."""
 
-    release: KeptRelease
+    release: DesiredRelease
     hosts: Mapping[str, Standing]
     """The progress of each live member that matches the release's filters, sorted by name."""
     doubt: str = ""
@@ -162,14 +162,14 @@ def key_of(name: str) -> str:
     return f"{RELEASES_PREFIX}+{hashlib.sha256(name.encode(errors='surrogateescape')).hexdigest()[:32]}"
 
 
-def encode_release(release: KeptRelease) -> bytes:
+def encode_release(release: DesiredRelease) -> bytes:
     """Encode a release as JSON for the key-value store."""
     fields = msgspec.structs.asdict(release)
     fields |= {key: fields[key].decode(errors="surrogateescape") for key in _PAYLOADS}
     return json.dumps(fields).encode()
 
 
-def read_releases(entries: Iterable[ValueEntry]) -> tuple[dict[str, KeptRelease], list[str]]:
+def read_releases(entries: Iterable[ValueEntry]) -> tuple[dict[str, DesiredRelease], list[str]]:
     """Decode the desired releases in `entries`. Return ({name: release}, warnings about invalid entries)."""
     releases, problems = {}, []
     for entry in entries:
@@ -184,12 +184,12 @@ def read_releases(entries: Iterable[ValueEntry]) -> tuple[dict[str, KeptRelease]
     return releases, problems
 
 
-def _decode(key: str, value: bytes) -> KeptRelease:
+def _decode(key: str, value: bytes) -> DesiredRelease:
     fields = json.loads(value)
     for name in _PAYLOADS if isinstance(fields, dict) else ():
         if isinstance(payload := fields.get(name), str):
             fields[name] = payload.encode(errors="surrogateescape")
-    release = msgspec.convert(fields, KeptRelease, builtin_types=(bytes,))
+    release = msgspec.convert(fields, DesiredRelease, builtin_types=(bytes,))
     if "is_drain_default" not in fields:  # stored by 1.4.0, where an omitted -drain was 0
         had_default = bool(release.payload and release.service and release.gate)
         release = replace(release, is_drain_default=had_default and not release.drain)
@@ -200,18 +200,18 @@ def _decode(key: str, value: bytes) -> KeptRelease:
 
 
 def report_on(
-    release: KeptRelease, members: Sequence[KnownMember], replies: Mapping[str, Reply], doubt: str = ""
-) -> KeptReport:
+    release: DesiredRelease, members: Sequence[KnownMember], replies: Mapping[str, Reply], doubt: str = ""
+) -> DesiredReport:
     """Return each host's progress toward a release. `replies` are the hosts' responses to `ListRuns`."""
     matching = sorted(release.select(members), key=lambda member: member.name)
     hosts = {one.name: _find_standing(release, one, replies.get(one.name)) for one in matching}
     last_runs = {node: run for node, run in find_last_runs(release.name, replies).items() if node in hosts}
     view = ClusterView(matching)
     idle = frozenset(node for node in hosts if view.is_down(node, release.service))
-    return KeptReport(release, hosts, doubt, last_runs, idle)
+    return DesiredReport(release, hosts, doubt, last_runs, idle)
 
 
-def _find_standing(release: KeptRelease, member: KnownMember, reply: Reply | None) -> Standing:
+def _find_standing(release: DesiredRelease, member: KnownMember, reply: Reply | None) -> Standing:
     def judged(state: HostState, detail: str = "") -> Standing:
         return Standing(release.name, release.id, state, detail)
 

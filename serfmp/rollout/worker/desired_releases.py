@@ -16,7 +16,7 @@ from serfmp.model.requests import QueryRequest
 from serfmp.process import frames
 from serfmp.process.table_copy import TableCopy
 from serfmp.rollout.cluster import ClusterView, KnownMember
-from serfmp.rollout.kept import KeptRelease, read_releases
+from serfmp.rollout.desired_release import DesiredRelease, read_releases
 from serfmp.rollout.messages import QUERY
 from serfmp.rollout.node.catch_up import CatchUp
 
@@ -32,7 +32,7 @@ VIEW_AGE: Final = 0.4
 """Seconds for which a cluster view is cached. Building one is expensive in a large cluster."""
 
 
-class KeptReleases:
+class DesiredReleases:
     """Lets `CatchUp` read the stored releases and member list, and send queries.
 
     Implements `ClusterAccess`. The caller must subscribe to the `completeness` table, and pass membership updates and
@@ -46,7 +46,7 @@ class KeptReleases:
         self._detector = detector
         self._values = values
         self.completeness = TableCopy(COMPLETENESS_TABLE, Completeness)
-        self.releases: dict[str, KeptRelease] = {}
+        self.releases: dict[str, DesiredRelease] = {}
         self._members: dict[str, KnownMember] = {}
         self._incoming: dict[str, KnownMember] | None = None
         """The members received so far while a snapshot is arriving; otherwise None."""

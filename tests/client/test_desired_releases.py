@@ -2,7 +2,7 @@
 
 import pytest
 
-from serfmp.client.kept_releases import describe_write
+from serfmp.client.desired_releases import describe_write
 from serfmp.model.value_status import MemberValue, ValueState, ValueStatus
 
 
