@@ -7,7 +7,7 @@ from typing import Final
 
 from serfmp.client.blocking_client import Client
 from serfmp.client.errors import ClientError
-from serfmp.model.doubt import REMOVE_FAILED
+from serfmp.model.stale_view import REMOVE_FAILED
 from serfmp.model.stats import AgentStats
 from serfmp.model.value_status import ValueState, ValueStatus
 from serfmp.model.values import RELEASES_PREFIX

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from serfmp.model.doubt import Doubt
+    from serfmp.model.stale_view import Staleness
 
 
 class AgentStats:
@@ -51,18 +51,18 @@ class AgentStats:
         self.client_ca_digest = serf.get("rpc_client_ca_digest", "")
 
     @property
-    def doubt_kind(self) -> Doubt:
+    def doubt_kind(self) -> Staleness:
         """Why the agent's view may be stale. `doubt` says it in words."""
-        from serfmp.model.doubt import Doubt  # imports msgspec, which plain commands do without
+        from serfmp.model.stale_view import Staleness  # imports msgspec, which plain commands do without
 
-        return next((kind for kind in Doubt if kind == self._serf.get("doubt_kind")), Doubt.NONE)
+        return next((kind for kind in Staleness if kind == self._serf.get("doubt_kind")), Staleness.NONE)
 
     @property
     def is_new(self) -> bool:
         """Whether the agent has just started without seeds, and knows no peers."""
-        from serfmp.model.doubt import Doubt
+        from serfmp.model.stale_view import Staleness
 
-        return self.doubt_kind is Doubt.NEW
+        return self.doubt_kind is Staleness.NEW
 
     @property
     def awaits_values(self) -> bool:

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from serfmp.backoff import doubled
 from serfmp.config.template import RETRY_LIMIT, Template
 from serfmp.errors import UserError
-from serfmp.model.doubt import JUST_STARTED, NOT_JOINED
+from serfmp.model.stale_view import JUST_STARTED, NOT_JOINED
 from serfmp.text.plurals import counted
 
 RETRY: Final = 1.0

@@ -6,11 +6,11 @@ from collections.abc import Collection
 
 import msgspec
 
-from serfmp.model.doubt import Claim, Completeness, LostMember
 from serfmp.model.events import ServiceInstances
 from serfmp.model.members import Member
 from serfmp.model.services.answers import InstanceMap, assemble
 from serfmp.model.services.instances import Instance, ServiceState, instance_map, instances_of
+from serfmp.model.stale_view import Claim, Completeness, LostMember
 from serfmp.wire.errors import WireError
 
 

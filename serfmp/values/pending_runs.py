@@ -61,10 +61,10 @@ class PendingRuns:
         self._old_deletes.pop(key, None)
         self._due[key] = None
 
-    def take_next(self, *, is_sure: bool) -> ValueEntry | None:
+    def take_next(self, *, is_current: bool) -> ValueEntry | None:
         """Dequeue the next key-value entry for the handler to process, or return None if none is ready.
 
-        Deletions of keys that the handler never processed wait until the store is synced (`is_sure`).
+        Deletions of keys that the handler never processed wait until the store is synced (`is_current`).
         """
         while self._due:
             entry = self._take_pending(self._due)
@@ -74,7 +74,7 @@ class PendingRuns:
             if not is_old_delete:
                 return entry
             self._old_deletes[entry.key] = None
-        while self._old_deletes and is_sure:
+        while self._old_deletes and is_current:
             entry = self._take_pending(self._old_deletes)
             if entry is not None:
                 return entry

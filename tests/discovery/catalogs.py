@@ -9,9 +9,9 @@ from serfmp.discovery.consul.routes import ConsulRoutes
 from serfmp.discovery.http.bodies import BodyCache
 from serfmp.io.http_messages import HttpRequest
 from serfmp.model.definitions import ServiceDefinition, Verdict
-from serfmp.model.doubt import Completeness
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.services.records import InstanceCheck, RecordedInstance, make_record
+from serfmp.model.stale_view import Completeness
 from serfmp.process.loop import Loop
 
 

@@ -8,11 +8,11 @@ import pytest
 
 from serfmp.discovery.catalog import Catalog
 from serfmp.model.definitions import ServiceDefinition, Verdict
-from serfmp.model.doubt import LostMember
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.services.answers import find_stale
 from serfmp.model.services.instances import instances_of
 from serfmp.model.services.records import InstanceCheck, RecordedInstance, make_record
+from serfmp.model.stale_view import LostMember
 from tests.discovery import catalogs
 from tests.harness.tiers import long_after
 

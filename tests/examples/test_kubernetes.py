@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from serfmp.model.doubt import NEW_TIME, NOT_JOINED
+from serfmp.model.stale_view import NEW_TIME, NOT_JOINED
 from tests.harness import eventually
 from tests.harness.agents import ROOT
 from tests.harness.discovery import own_network

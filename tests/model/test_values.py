@@ -2,7 +2,7 @@
 
 import pytest
 
-from serfmp.model.doubt import ValuesDoubt
+from serfmp.model.stale_view import StoreStaleness
 from serfmp.model.values import ValueEntry
 
 
@@ -14,9 +14,9 @@ def test_the_version_decides_between_two_writes_and_then_the_hash():
 @pytest.mark.parametrize(
     ("doubt", "forbidden"),
     [
-        (ValuesDoubt(), []),
-        (ValuesDoubt("old"), ["absent key", "empty list"]),
-        (ValuesDoubt("new", is_partial=True), ["absent key", "empty list", "list"]),
+        (StoreStaleness(), []),
+        (StoreStaleness("old"), ["absent key", "empty list"]),
+        (StoreStaleness("new", is_partial=True), ["absent key", "empty list", "list"]),
     ],
 )
 def test_an_agent_in_doubt_denies_no_key(doubt, forbidden):

@@ -15,10 +15,10 @@ from msgspec import structs
 
 from serfmp.detector import plain
 from serfmp.detector.hub import EVENT_WINDOW, ROWS_PER_SLICE, UPDATES_BURST
-from serfmp.model.doubt import ValuesDoubt
 from serfmp.model.events import Event, HandlersChanged, UserEventReceived
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.requests import EventRequest, JoinRequest
+from serfmp.model.stale_view import StoreStaleness
 from serfmp.model.values import ValueEntry
 from serfmp.process import frame_codec, frames
 from serfmp.process.detector_channel import EVENT_INTERVAL, DetectorChannel
@@ -194,19 +194,19 @@ def test_updates_of_a_storm_replace_each_other_and_a_failure_does_not_wait(pair:
 
 def test_the_snapshot_of_a_table_does_not_vouch_for_rows_that_are_still_on_their_way(pair: Pair) -> None:
     deleted = {key: ValueEntry(key, 1, "n", None) for key in map(str, range(3 * ROWS_PER_SLICE))}
-    pair.core.tables = {"values": deleted, "doubt": {"": ValuesDoubt("not synced")}}
+    pair.core.tables = {"values": deleted, "doubt": {"": StoreStaleness("not synced")}}
     values, seen = TableCopy("values", ValueEntry), []
-    doubt = TableCopy("doubt", ValuesDoubt, lambda _key, row: seen.append((row, "late" in values.rows)))
+    doubt = TableCopy("doubt", StoreStaleness, lambda _key, row: seen.append((row, "late" in values.rows)))
     worker = Side("worker", 1, pair.loop, pair.context, pair.endpoints, {"detector": 1})
     DetectorChannel(
         cast("Child", worker), members=False, on_event=pair.delivered.append, tables=[values, doubt]
     ).connect()
     pair.until(lambda: "worker" in pair.core.acknowledged)
-    for table, key, row in ("values", "late", ValueEntry("late", 2, "n", b"1")), ("doubt", "", ValuesDoubt()):
+    for table, key, row in ("values", "late", ValueEntry("late", 2, "n", b"1")), ("doubt", "", StoreStaleness()):
         pair.core.tables[table][key] = row
         pair.hub.publish(table, key, row)
     pair.until(lambda: "late" in values.rows)
-    assert seen == [(ValuesDoubt("not synced"), False), (ValuesDoubt(), True)]
+    assert seen == [(StoreStaleness("not synced"), False), (StoreStaleness(), True)]
 
 
 def test_events_wait_for_acknowledgements_if_too_many_are_in_flight(pair: Pair) -> None:

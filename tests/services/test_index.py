@@ -6,11 +6,11 @@ import pytest
 from msgspec import structs
 
 from serfmp.model.definitions import ServiceDefinition
-from serfmp.model.doubt import Completeness, Doubt, LostMember
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.services.answers import find_stale
 from serfmp.model.services.instances import instances_of
 from serfmp.model.services.records import RecordedInstance, make_record
+from serfmp.model.stale_view import Completeness, LostMember, Staleness
 from serfmp.services.index import ServiceIndex
 from tests.harness.tiers import long_after
 
@@ -43,7 +43,7 @@ def test_the_answer_is_that_of_rpc_and_each_change_is_reported(seed):
             answers[service] = expected
 
 
-@pytest.mark.parametrize("doubt", [Doubt.JOINING, Doubt.MISSING, Doubt.CUT_OFF])
+@pytest.mark.parametrize("doubt", [Staleness.JOINING, Staleness.MISSING, Staleness.CUT_OFF])
 def test_an_agent_in_doubt_has_no_answer_without_a_passing_instance(doubt):
     index = ServiceIndex()
     index.set_member("x", member("x", {"svc.up": "1", "svc.down": "1:down"}))

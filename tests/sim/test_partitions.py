@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from serfmp.detector.effects import MemberChanged, RowChanged
-from serfmp.model.doubt import COMPLETENESS_TABLE, Doubt
 from serfmp.model.members import MemberStatus
+from serfmp.model.stale_view import COMPLETENESS_TABLE, Staleness
 from tests.harness.tiers import long, release, soak
 from tests.simulator.large_cluster import LargeCluster
 from tests.simulator.network import Conditions
@@ -32,7 +32,7 @@ class Partition(LargeCluster):
                 self.failed[host.name].add(member.name)
             case RowChanged(table, _, row) if table == COMPLETENESS_TABLE:
                 self.stale.discard(host.name)
-                if row.doubt is not Doubt.NONE:
+                if row.staleness is not Staleness.NONE:
                     self.stale.add(host.name)
                     self.ever_stale.add(host.name)
 

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from serfmp.detector.effects import RowChanged
-from serfmp.model.doubt import SILENT_TABLE
+from serfmp.model.stale_view import SILENT_TABLE
 from serfmp.wire.messages import Suspect
 from tests.simulator.large_cluster import LargeCluster
 from tests.simulator.network import Conditions

@@ -125,12 +125,12 @@ class FleetHistory:
         self._scheduler.after(3.0, self._spread)
 
     def _compare(self, host: SimulatedOrchestrationAgent, peer: SimulatedOrchestrationAgent) -> None:
-        if host.is_up and peer.is_sure and peer is not host and self._world.can_reach(host.name, peer.name):
+        if host.is_up and peer.is_current and peer is not host and self._world.can_reach(host.name, peer.name):
             for release in peer.releases.values():
                 if host.releases.get(release.name) != release:
                     host.receive_release(release)
-            if not host.is_sure:
-                host.is_sure, host.synchronized_at = True, self._scheduler.now
+            if not host.is_current:
+                host.is_current, host.synchronized_at = True, self._scheduler.now
 
     # --- operators ----------------------------------------------------------------------------------------------------
 
@@ -191,12 +191,12 @@ class FleetHistory:
         """Add a web host, whose machine image has either no release or an old, working release."""
         if len(self._webs) - len(self._terminated) < FLEET_LIMIT:
             web = SimulatedOrchestrationAgent(self._world, f"{self._rng.randrange(100):02}-web{len(self._webs)}")
-            web.is_sure, web.healthy_at = False, self._rng.choice((0.0, float("inf"))) if self._plans else 0.0
+            web.is_current, web.healthy_at = False, self._rng.choice((0.0, float("inf"))) if self._plans else 0.0
             web.installed = b"" if web.healthy_at else IMAGE
             if self._rng.randrange(3):
                 self._clones[web.name] = self._scheduler.now
             else:  # it has served elsewhere, as before a merge of clusters, and needs its turn
-                web.is_sure = True
+                web.is_current = True
             self._scheduler.after(self._rng.random(), partial(self._compare, web, self._balancer))  # its seed
             self._webs.append(web)
             self._world.nodes[web.name] = web
@@ -210,7 +210,7 @@ class FleetHistory:
         web = self._rng.choice(self._living())
         self._say(f"{verb} {web.name}")
         web.crash()
-        web.is_sure, web.has_left, self._troubled_at = False, not self._rng.randrange(2), self._scheduler.now
+        web.is_current, web.has_left, self._troubled_at = False, not self._rng.randrange(2), self._scheduler.now
         return web
 
     def _terminate(self) -> None:
@@ -269,7 +269,7 @@ class FleetHistory:
     def _is_kept_drained(self, web: SimulatedOrchestrationAgent) -> bool:
         runs = self._runs[web.name]
         task = self._world.tasks[runs[-1]] if runs else None
-        if task is None or not task.catches_up or not web.is_sure or web.failing():
+        if task is None or not task.catches_up or not web.is_current or web.failing():
             return False
         run = self._world.truth(task.id, web.name)
         return run.has_failed and not run.is_busy
@@ -370,4 +370,4 @@ class FleetHistory:
 
 
 def _is_catching_up(web: SimulatedOrchestrationAgent) -> bool:
-    return not web.is_sure or any(one.is_behind for one in web.catch_up.standings())
+    return not web.is_current or any(one.is_behind for one in web.catch_up.standings())

@@ -6,9 +6,9 @@ from random import Random
 
 from msgspec.structs import replace
 
-from serfmp.model.doubt import VALUES_DOUBT_TABLE
 from serfmp.model.owned_tags import LocalService
 from serfmp.model.requests import HealthRequest, JoinRequest, SetValueRequest
+from serfmp.model.stale_view import STORE_STALENESS_TABLE
 from serfmp.model.values import VALUES_TABLE
 from serfmp.values.detector.writes import VALUES_FILE
 from serfmp.wire.address import to_text
@@ -163,4 +163,4 @@ def return_together(seed):
 
 
 def _may_read(host):
-    return not host.core.table(VALUES_DOUBT_TABLE)[""].forbids(is_empty=False, is_list=False)
+    return not host.core.table(STORE_STALENESS_TABLE)[""].forbids(is_empty=False, is_list=False)

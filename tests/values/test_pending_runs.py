@@ -21,10 +21,10 @@ class Node:
         self.owed.queue(key)
         return self.entries[key]
 
-    def run_all(self, *, is_sure=True):
+    def run_all(self, *, is_current=True):
         """Return key and version of each run. All succeed."""
         runs = []
-        while entry := self.owed.take_next(is_sure=is_sure):
+        while entry := self.owed.take_next(is_current=is_current):
             self.handled.add(self.spec.identity, entry)
             runs.append((entry.key, entry.version))
         return runs
@@ -52,7 +52,7 @@ def test_only_the_delete_of_a_key_that_was_never_handled_waits_until_the_agent_i
     node.run_all()
     node.write("app/old", 2, None)
     node.write("app/known", 3, None)
-    assert node.run_all(is_sure=False) == [("app/known", 3)]
+    assert node.run_all(is_current=False) == [("app/known", 3)]
     node.write("app/new", 4)
     assert node.run_all() == [("app/new", 4), ("app/old", 2)]
 

@@ -8,7 +8,7 @@ import serfmp
 from serfmp.discovery.catalog import Catalog
 from serfmp.discovery.consul.objects import Fields, node_id
 from serfmp.discovery.consul.query import ConsulQuery
-from serfmp.discovery.http.answers import doubt_headers, json_response, require_members, to_json
+from serfmp.discovery.http.answers import json_response, require_members, stale_view_headers, to_json
 from serfmp.discovery.http.bodies import BodyCache
 from serfmp.discovery.listings import CatalogNode
 from serfmp.io.http_messages import HttpRequest, HttpResponse
@@ -59,7 +59,7 @@ class ConsulAgentRoutes:
         if options.flag("wan") or options.text("segment") not in {"", "_all"}:
             return json_response(b"[]")
         body = self._bodies.join("agent/members", self._sort_members, _member_json)
-        return json_response(body, *doubt_headers(self._catalog))
+        return json_response(body, *stale_view_headers(self._catalog))
 
     def leader(self, request: HttpRequest, _rest: str) -> HttpResponse:
         """Report this agent's address as the leader.

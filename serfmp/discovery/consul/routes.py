@@ -19,12 +19,12 @@ from serfmp.discovery.consul.long_answer import LongAnswer
 from serfmp.discovery.consul.query import ConsulQuery, Selection
 from serfmp.discovery.http.answers import (
     RequestError,
-    doubt_headers,
     json_response,
     require_all_services,
     require_known,
     require_members,
     require_trusted_if_empty,
+    stale_view_headers,
     to_json,
 )
 from serfmp.discovery.http.bodies import BodyCache
@@ -140,7 +140,7 @@ class ConsulRoutes:
         if isinstance(answer, Wait):
             return answer
         require_trusted_if_empty(catalog, None, answer.body)
-        return replace(answer, headers=(*answer.headers, *doubt_headers(catalog)))
+        return replace(answer, headers=(*answer.headers, *stale_view_headers(catalog)))
 
     # --- one service --------------------------------------------------------------------------------------------------
 
@@ -191,7 +191,7 @@ class ConsulRoutes:
         def respond() -> HttpResponse:
             key = f"{route}{selection.key}{options.key('passing', 'near', 'tag')}{name}"
             body = require_trusted_if_empty(catalog, name, self._bodies.join(key, select, encode), encode)
-            return json_response(body, *doubt_headers(catalog, name))
+            return json_response(body, *stale_view_headers(catalog, name))
 
         return query.answer(f"service/{name}", catalog.index_of(name), respond)
 
@@ -252,14 +252,14 @@ class ConsulRoutes:
 
         def respond() -> HttpResponse:
             body = to_json(absent if host is None else describe(host, selection))
-            return json_response(body, *doubt_headers(catalog))
+            return json_response(body, *stale_view_headers(catalog))
 
         return query.answer(_NODES, max(catalog.hosts_index, catalog.services_index), respond)
 
     # --- all routes ---------------------------------------------------------------------------------------------------
 
     def _respond(self, build: Callable[[], bytes]) -> HttpResponse:
-        return json_response(require_trusted_if_empty(self._catalog, None, build()), *doubt_headers(self._catalog))
+        return json_response(require_trusted_if_empty(self._catalog, None, build()), *stale_view_headers(self._catalog))
 
     def _on_host(self, _name: str, _host: CatalogNode | None) -> None:
         self._wake(_NODES)

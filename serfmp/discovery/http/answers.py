@@ -13,8 +13,8 @@ from serfmp.discovery.catalog import Catalog
 from serfmp.discovery.listings import Listing
 from serfmp.errors import RemoteError, suggestion
 from serfmp.io.http_messages import HttpResponse
-from serfmp.model.doubt import Claim
 from serfmp.model.services.definition_rules import NAME_RULE, is_offered_name
+from serfmp.model.stale_view import Claim
 from serfmp.text.escaping import json_text, visible
 
 JSON: Final = "application/json"
@@ -89,13 +89,13 @@ def validate_service_name(name: str) -> str:
 def require_known(catalog: Catalog, *, is_known: bool = True) -> None:
     """Raise `RequestError` (503) if a lookup found nothing and the agent does not have the cluster's member list."""
     if not is_known and not catalog.completeness.allows(Claim.NO_MEMBER):
-        raise _unsure(catalog)
+        raise _stale_view_error(catalog)
 
 
 def require_members(catalog: Catalog) -> None:
     """Raise `RequestError` (503) if the agent is still joining, or finding its members after a restart."""
     if not catalog.completeness.allows(Claim.ALL_MEMBERS):
-        raise _unsure(catalog)
+        raise _stale_view_error(catalog)
 
 
 def require_all_services(catalog: Catalog) -> None:
@@ -104,7 +104,7 @@ def require_all_services(catalog: Catalog) -> None:
     Clients would treat any omitted service as deleted.
     """
     if not catalog.completeness.allows(Claim.ALL_SERVICES):
-        raise _unsure(catalog)
+        raise _stale_view_error(catalog)
 
 
 def require_trusted_if_empty(
@@ -116,20 +116,20 @@ def require_trusted_if_empty(
     all services.
     """
     if body in _EMPTY and not catalog.trusts_empty_result(service, matches):
-        raise _unsure(catalog)
+        raise _stale_view_error(catalog)
     return body
 
 
-def _unsure(catalog: Catalog) -> RequestError:
+def _stale_view_error(catalog: Catalog) -> RequestError:
     return RequestError(503, f"The agent's view may be stale: {visible(catalog.completeness.explanation)}; try again.")
 
 
-def doubt_headers(catalog: Catalog, service: str | None = None) -> tuple[tuple[str, str], ...]:
+def stale_view_headers(catalog: Catalog, service: str | None = None) -> tuple[tuple[str, str], ...]:
     """Return the headers that mark an answer about one service, or all, as possibly stale."""
     if not catalog.completeness.reason:
         return ()
     is_stale = service in catalog.stale if service else bool(catalog.stale)
-    return ("X-Serfmp-Doubt", catalog.completeness.doubt.value), *([("X-Serfmp-Kept", "true")] if is_stale else [])
+    return ("X-Serfmp-Doubt", catalog.completeness.staleness.value), *([("X-Serfmp-Kept", "true")] if is_stale else [])
 
 
 def to_json(value: object) -> bytes:

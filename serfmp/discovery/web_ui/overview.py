@@ -18,11 +18,11 @@ from serfmp.discovery.http.handler_route import count_troubled
 from serfmp.discovery.http.shared_results import PATIENCE, WATCH_PERIOD
 from serfmp.discovery.web_ui.missing import MissingServices, describe_absent
 from serfmp.discovery.web_ui.verdict import Facts, RolloutNews, judge
-from serfmp.model.doubt import Claim
 from serfmp.model.handler_reports import ABSENT, SERF
 from serfmp.model.handler_runs import State
 from serfmp.model.members import MemberStatus
 from serfmp.model.services.instances import ServiceState, instance_map
+from serfmp.model.stale_view import Claim
 
 if TYPE_CHECKING:
     from serfmp.discovery.catalog import Catalog

@@ -131,7 +131,7 @@ class WebUiRoutes:
         options = QueryOptions(request.query, {"q", "key"})
         words, wanted = options.text("q").lower().split(), options.text("key")
         stored = {key: entry for key, entry in self._values.items() if entry.value is not None}
-        require_synced(self._catalog.values_doubt, is_empty=not stored, is_list=True)
+        require_synced(self._catalog.store_staleness, is_empty=not stored, is_list=True)
         entries = sorted((key, entry) for key, entry in stored.items() if wanted in {"", key})
         # The web UI polls, and the list of a full store has megabytes.
         tag = f'"{hash(tuple((key, entry.rank) for key, entry in entries)):x}"'

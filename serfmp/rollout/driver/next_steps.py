@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Final
 
-from serfmp.model.doubt import REMOVE_FAILED
+from serfmp.model.stale_view import REMOVE_FAILED
 from serfmp.rollout.cluster import KnownMember
 from serfmp.rollout.desired_release import DesiredRelease, DesiredReport
 from serfmp.rollout.driver import remedies, status_queries

@@ -9,10 +9,10 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final
 
-from serfmp.model.doubt import COMPLETENESS_TABLE, Completeness
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.owned_tags import ORCHESTRATION_FILTER
 from serfmp.model.requests import QueryRequest
+from serfmp.model.stale_view import COMPLETENESS_TABLE, Completeness
 from serfmp.process import frames
 from serfmp.process.table_copy import TableCopy
 from serfmp.rollout.cluster import ClusterView, KnownMember

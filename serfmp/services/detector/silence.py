@@ -18,8 +18,8 @@ from serfmp.detector.journal import SavedNode
 from serfmp.detector.part import CoreAccess, DetectorPart
 from serfmp.detector.swim.node_table import NodeRow, NodeState
 from serfmp.detector.swim.timers import CoreTimer
-from serfmp.model.doubt import SILENT_TABLE, SilentMember
 from serfmp.model.services.instances import may_offer
+from serfmp.model.stale_view import SILENT_TABLE, SilentMember
 
 
 class Silence(DetectorPart):

@@ -6,7 +6,7 @@ from serfmp.discovery.catalog import Catalog
 from serfmp.discovery.consul.kv import KeyValueRoute
 from serfmp.discovery.http.bodies import BodyCache
 from serfmp.io.http_messages import HttpRequest, Wait
-from serfmp.model.doubt import Completeness, ValuesDoubt
+from serfmp.model.stale_view import Completeness, StoreStaleness
 
 
 def test_a_delete_ends_the_wait_for_its_prefix_but_not_for_another_key():
@@ -25,7 +25,7 @@ def test_a_starting_agent_delays_the_read_of_a_stored_key():
     catalog = Catalog("a", lambda: 1.0)
     route = KeyValueRoute(catalog, BodyCache(catalog), lambda _topic: None)
     route.update("db", b"stored")
-    catalog.values_doubt = ValuesDoubt("not synced", is_starting=True)
+    catalog.store_staleness = StoreStaleness("not synced", is_starting=True)
     assert isinstance(route.get(HttpRequest("", "raw", {}), "db"), Wait)
-    catalog.values_doubt = ValuesDoubt("not synced")
+    catalog.store_staleness = StoreStaleness("not synced")
     assert route.get(HttpRequest("", "raw", {}), "db").body == b"stored"

@@ -11,10 +11,10 @@ from serfmp.config.settings import AgentConfig
 from serfmp.discovery.catalog import Catalog
 from serfmp.discovery.http.api import HttpApi
 from serfmp.model import registry_requests as requests
-from serfmp.model.doubt import Completeness, ValuesDoubt
 from serfmp.model.handler_reports import ABSENT, SERF
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import CoordinateRequest, DrainRequest, RoundTripsRequest
+from serfmp.model.stale_view import Completeness, StoreStaleness
 from serfmp.model.values import ValueEntry
 from serfmp.process.loop import Loop
 from tests.discovery.catalogs import make_member, offer
@@ -46,7 +46,7 @@ class Api:
         self.detector = ScriptedChannel(self._loop, self.sent, ignore, 0)
         self.catalog = Catalog("own", lambda: 1.0)
         self.catalog.set_completeness(Completeness())
-        self.catalog.values_doubt = ValuesDoubt("")
+        self.catalog.store_staleness = StoreStaleness("")
         self.add(
             "own",
             offer("w1", "web", 80, "passing"),

@@ -6,10 +6,10 @@ import pytest
 from msgspec import structs
 
 from serfmp.discovery.catalog import Catalog
-from serfmp.model.doubt import LostMember
 from serfmp.model.members import MemberStatus
 from serfmp.model.services.answers import assemble, find_stale
 from serfmp.model.services.instances import instances_of
+from serfmp.model.stale_view import LostMember
 from tests.model.samples import member
 
 LOST = member("lost", {"role": "a", "svc.web": "80", "svc.db": "1", "svc.cache": "2:down"})

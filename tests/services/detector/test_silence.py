@@ -3,8 +3,8 @@
 import pytest
 
 from serfmp.detector.effects import RowChanged
-from serfmp.model.doubt import SILENT_TABLE
 from serfmp.model.members import MemberStatus
+from serfmp.model.stale_view import SILENT_TABLE
 from serfmp.wire.tags import encode_tags
 from tests.detector.rig import Rig
 from tests.simulator.cluster import Cluster

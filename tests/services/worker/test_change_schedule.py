@@ -5,9 +5,9 @@ from contextlib import closing
 import msgspec
 import pytest
 
-from serfmp.model.doubt import COMPLETENESS_TABLE, Completeness
 from serfmp.model.handler_runs import CancelHandler, ShowHandlers
 from serfmp.model.members import MemberStatus
+from serfmp.model.stale_view import COMPLETENESS_TABLE, Completeness
 from serfmp.process import frames
 from serfmp.services.worker.service_changes import _Failure, _find_before
 from tests.discovery.catalogs import make_member

@@ -13,7 +13,7 @@ from serfmp.cli.names import service_names
 from serfmp.cli.output import complain, say
 from serfmp.client.advice import suggest
 from serfmp.errors import UserError
-from serfmp.model.doubt import Freshness
+from serfmp.model.stale_view import Freshness
 from serfmp.text.escaping import visible
 
 EXIT_OTHER: Final = 3

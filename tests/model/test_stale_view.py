@@ -4,23 +4,23 @@ import random
 
 import pytest
 
-from serfmp.model.doubt import (
+from serfmp.model.members import Member, MemberStatus
+from serfmp.model.stale_view import (
     GRACE,
     NEW_TIME,
     Availability,
     Claim,
     Completeness,
-    Doubt,
     Facts,
     LossTracker,
     LostMember,
-    ValuesDoubt,
+    Staleness,
+    StoreStaleness,
     describe_refusal,
     describe_unsynchronized,
     judge,
     judge_values,
 )
-from serfmp.model.members import Member, MemberStatus
 from serfmp.model.stats import AgentStats
 
 TIMEOUT = 600.0
@@ -45,19 +45,19 @@ def follow(losses, now, alive, is_answered=True):
 
 def doubt(losses, now, **changes):
     facts = {"uptime": 1e6, "has_exchanged": True, "awaits_seeds": False, "had_cluster": False, "has_last_known": False}
-    return judge(now, Facts(**facts | changes), losses).doubt
+    return judge(now, Facts(**facts | changes), losses).staleness
 
 
 @pytest.mark.parametrize(
     ("uptime", "facts", "expected"),
     [
-        (NEW_TIME - 1, {}, Doubt.NEW),
-        (NEW_TIME, {}, Doubt.NONE),
-        (NEW_TIME - 1, {"had_cluster": True}, Doubt.JOINING),
-        (NEW_TIME, {"had_cluster": True}, Doubt.NONE),
-        (1e6, {"awaits_seeds": True}, Doubt.JOINING),
-        (0.1, {"has_exchanged": True, "lacking_records": 1}, Doubt.FETCHING),
-        (0.1, {"has_exchanged": True, "had_cluster": True}, Doubt.NONE),
+        (NEW_TIME - 1, {}, Staleness.NEW),
+        (NEW_TIME, {}, Staleness.NONE),
+        (NEW_TIME - 1, {"had_cluster": True}, Staleness.JOINING),
+        (NEW_TIME, {"had_cluster": True}, Staleness.NONE),
+        (1e6, {"awaits_seeds": True}, Staleness.JOINING),
+        (0.1, {"has_exchanged": True, "lacking_records": 1}, Staleness.FETCHING),
+        (0.1, {"has_exchanged": True, "had_cluster": True}, Staleness.NONE),
     ],
 )
 def test_an_agent_is_new_until_its_first_exchange(uptime, facts, expected):
@@ -66,27 +66,27 @@ def test_an_agent_is_new_until_its_first_exchange(uptime, facts, expected):
 
 @pytest.mark.parametrize(("failed", "alive", "is_sure"), [(0, 1, True), (1, 1, False), (1, 2, True), (2, 2, False)])
 def test_half_of_the_peak_is_a_minority(failed, alive, is_sure):
-    assert (doubt(peak_without(*"abc"[:failed], alive=alive), 0.0) is Doubt.NONE) == is_sure
+    assert (doubt(peak_without(*"abc"[:failed], alive=alive), 0.0) is Staleness.NONE) == is_sure
 
 
 def test_an_agent_that_no_member_answers_is_a_minority_from_its_first_loss():
-    assert follow(peak_without("a", alive=9), 0.0, 9, is_answered=False) is Doubt.CUT_OFF
+    assert follow(peak_without("a", alive=9), 0.0, 9, is_answered=False) is Staleness.CUT_OFF
 
 
 def test_a_minority_ends_after_a_grace_if_members_return():
     losses = peak_without("a", "b", alive=1)
     losses.fill_place("a")
-    assert (follow(losses, 10.0, 2), follow(losses, 9.9 + GRACE, 2)) == (Doubt.CUT_OFF, Doubt.CUT_OFF)
-    assert follow(losses, 10.0 + GRACE, 2) is Doubt.NONE
+    assert (follow(losses, 10.0, 2), follow(losses, 9.9 + GRACE, 2)) == (Staleness.CUT_OFF, Staleness.CUT_OFF)
+    assert follow(losses, 10.0 + GRACE, 2) is Staleness.NONE
 
 
 def test_a_minority_ends_at_once_if_members_are_removed_or_too_old():
     removed, old = peak_without("a", "b", alive=2), peak_without("a", "b", alive=2)
     removed.fill_place("a")
     old.expire(TIMEOUT - 1, started=0.0)
-    assert (follow(removed, 1.0, 2), follow(old, TIMEOUT - 1, 2)) == (Doubt.NONE, Doubt.CUT_OFF)
+    assert (follow(removed, 1.0, 2), follow(old, TIMEOUT - 1, 2)) == (Staleness.NONE, Staleness.CUT_OFF)
     old.expire(TIMEOUT, started=0.0)
-    assert follow(old, TIMEOUT, 2) is Doubt.NONE
+    assert follow(old, TIMEOUT, 2) is Staleness.NONE
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -109,9 +109,9 @@ def test_the_peak_is_the_highest_number_of_members_that_were_alive_together(seed
         (Completeness(), False, 0, 0, True),
         (Completeness(), True, 1, 0, False),
         (Completeness(), True, 0, 1, False),
-        (Completeness(Doubt.NEW), False, 0, 0, False),
-        (Completeness(Doubt.NEW), True, 0, 0, True),
-        (Completeness(Doubt.JOINING, "no join"), True, 0, 0, False),
+        (Completeness(Staleness.NEW), False, 0, 0, False),
+        (Completeness(Staleness.NEW), True, 0, 0, True),
+        (Completeness(Staleness.JOINING, "no join"), True, 0, 0, False),
     ],
 )
 def test_values_need_a_comparison_unless_no_member_can_have_others(completeness, has_stored, living, failed, is_sure):
@@ -123,37 +123,42 @@ def test_values_need_a_comparison_unless_no_member_can_have_others(completeness,
 @pytest.mark.parametrize(("lost", "alive", "is_outnumbered"), [("a", 1, False), ("ab", 2, False), ("ab", 1, True)])
 def test_only_less_than_half_is_outnumbered_and_stays_so_during_the_grace(lost, alive, is_outnumbered):
     losses = peak_without(*lost, alive=alive)
-    assert (follow(losses, 0.0, alive), losses.is_outnumbered) == (Doubt.CUT_OFF, is_outnumbered)
+    assert (follow(losses, 0.0, alive), losses.is_outnumbered) == (Staleness.CUT_OFF, is_outnumbered)
     if lost[1:]:
         losses.fill_place("a")
-        assert (follow(losses, 1.0, alive + 1), losses.is_outnumbered) == (Doubt.CUT_OFF, is_outnumbered)
+        assert (follow(losses, 1.0, alive + 1), losses.is_outnumbered) == (Staleness.CUT_OFF, is_outnumbered)
 
 
 @pytest.mark.parametrize(
     ("stats", "expected"),
-    [({"doubt_kind": "none"}, Doubt.NONE), ({"doubt_kind": "new"}, Doubt.NEW), ({"members": "1"}, Doubt.NONE)],
+    [
+        ({"doubt_kind": "none"}, Staleness.NONE),
+        ({"doubt_kind": "new"}, Staleness.NEW),
+        ({"members": "1"}, Staleness.NONE),
+    ],
 )
 def test_commands_read_the_published_doubt_and_serf_has_none(stats, expected):
     assert AgentStats({"serf": stats}).doubt_kind is expected
 
 
 def test_the_advice_after_a_loss_of_members_is_not_force():
-    advice = describe_refusal(Doubt.CUT_OFF, "it may be cut off")
+    advice = describe_refusal(Staleness.CUT_OFF, "it may be cut off")
     assert (advice.endswith("serfmp force-leave -failed"), " -force" in advice) == (True, False)
 
 
-@pytest.mark.parametrize("doubt", Doubt)
+@pytest.mark.parametrize("doubt", Staleness)
 def test_only_a_sure_agent_denies_any_name_and_a_new_one_those_that_it_knows(doubt):
     allows = Completeness(doubt).allows
-    assert allows(Claim.NO_INSTANCE) == all(map(allows, Claim)) == (doubt is Doubt.NONE)
-    assert allows(Claim.NONE_USABLE) == (doubt in {Doubt.NONE, Doubt.NEW})
+    assert allows(Claim.NO_INSTANCE) == all(map(allows, Claim)) == (doubt is Staleness.NONE)
+    assert allows(Claim.NONE_USABLE) == (doubt in {Staleness.NONE, Staleness.NEW})
 
 
 @pytest.mark.parametrize("claim", [claim for claim in Claim if claim.name.startswith(("HANDLER", "TEMPLATE"))])
 @pytest.mark.parametrize("is_outnumbered", [False, True])
 def test_a_minority_tells_handlers_of_an_outage_only_if_it_is_exactly_half(claim, is_outnumbered):
     assert (
-        Completeness(Doubt.CUT_OFF, has_last_known=True, is_outnumbered=is_outnumbered).allows(claim) != is_outnumbered
+        Completeness(Staleness.CUT_OFF, has_last_known=True, is_outnumbered=is_outnumbered).allows(claim)
+        != is_outnumbered
     )
 
 
@@ -161,12 +166,16 @@ def test_a_minority_tells_handlers_of_an_outage_only_if_it_is_exactly_half(claim
     ("completeness", "one_service", "all_services"),
     [
         (Completeness(), "current current current current", "current current"),
-        (Completeness(Doubt.NEW), "current current current unknown", "current current"),
-        (Completeness(Doubt.JOINING), "last-known unknown unknown unknown", "unknown unknown"),
-        (Completeness(Doubt.MISSING, has_last_known=True), "last-known unknown unknown unknown", "last-known unknown"),
-        (Completeness(Doubt.CUT_OFF), "last-known unknown unknown unknown", "last-known unknown"),
+        (Completeness(Staleness.NEW), "current current current unknown", "current current"),
+        (Completeness(Staleness.JOINING), "last-known unknown unknown unknown", "unknown unknown"),
         (
-            Completeness(Doubt.CUT_OFF, has_last_known=True),
+            Completeness(Staleness.MISSING, has_last_known=True),
+            "last-known unknown unknown unknown",
+            "last-known unknown",
+        ),
+        (Completeness(Staleness.CUT_OFF), "last-known unknown unknown unknown", "last-known unknown"),
+        (
+            Completeness(Staleness.CUT_OFF, has_last_known=True),
             "last-known unknown last-known last-known",
             "last-known " * 2,
         ),
@@ -182,5 +191,8 @@ def test_the_verdict_depends_on_the_view_and_on_the_best_instance(completeness, 
 )
 def test_a_first_host_whose_cluster_is_down_becomes_ready(uptime, awaits_seeds, is_ready):
     facts = Facts(uptime, has_exchanged=False, awaits_seeds=awaits_seeds, had_cluster=True, has_last_known=False)
-    completeness = judge(0.0, facts, LossTracker(600.0, [].append, doubted_until=600.0))
-    assert (completeness.doubt, not describe_unsynchronized(completeness, ValuesDoubt())) == (Doubt.JOINING, is_ready)
+    completeness = judge(0.0, facts, LossTracker(600.0, [].append, stale_until=600.0))
+    assert (completeness.staleness, not describe_unsynchronized(completeness, StoreStaleness())) == (
+        Staleness.JOINING,
+        is_ready,
+    )

@@ -1,4 +1,4 @@
-"""Tracks and publishes whether the agent's view of the cluster may be stale (see `serfmp.model.doubt`).
+"""Tracks and publishes whether the agent's view of the cluster may be stale (see `serfmp.model.stale_view`).
 
 Live and recently failed members are saved in `state_dir`, so that the peak cluster size and the last known instances
 survive a restart. The MessagePack file holds a wall-clock timestamp and one row per member: name, address, port,
@@ -24,20 +24,20 @@ from serfmp.detector.swim.local_node import SAMPLE_SIZE
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError
 from serfmp.model.definitions import RECORD_TAG
-from serfmp.model.doubt import (
+from serfmp.model.members import Lifecycle, Member, MemberStatus
+from serfmp.model.services.instances import TAG_PREFIX, may_offer
+from serfmp.model.stale_view import (
     COMPLETENESS_TABLE,
     GRACE,
     LOST_TABLE,
     NEW_TIME,
     Completeness,
-    Doubt,
     Facts,
     LossTracker,
     LostMember,
+    Staleness,
     judge,
 )
-from serfmp.model.members import Lifecycle, Member, MemberStatus
-from serfmp.model.services.instances import TAG_PREFIX, may_offer
 from serfmp.services.detector.saved import LISTS_FILE, SavedServices
 from serfmp.text.plurals import counted
 from serfmp.wire.msgpack_raw import flag, integer, items, pack, raw, read_value, real, text
@@ -58,7 +58,7 @@ RECORD_RATE: Final = 256 * 1024
 _read_port: Final = integer(0, 65535)
 
 
-class DoubtTracker:
+class StaleViewTracker:
     """Watches membership changes to decide whether the agent's view of the cluster may be stale."""
 
     def __init__(self, core: CoreAccess, saved: SavedServices, file: bytes | None) -> None:
@@ -88,7 +88,7 @@ class DoubtTracker:
         self.file = StoredState(context, LISTS_FILE, self._encode) if is_stored else None
         core.hooks.on_verdict(self._note_verdict)
         self.losses = LossTracker(config.last_list_timeout, self._changed.add)
-        self.completeness = Completeness(Doubt.JOINING)
+        self.completeness = Completeness(Staleness.JOINING)
         self._state = saved.doubts
         if saved.doubts is None:
             others = sorted(set(known) - {config.node})
@@ -99,7 +99,7 @@ class DoubtTracker:
                 for name in others:
                     self.losses.note_loss(LostMember(_known_by_name(name), context.now, is_fresh=True))
         else:
-            self._started, self._had_cluster, self.losses.shortfall, self.losses.doubted_until = saved.doubts
+            self._started, self._had_cluster, self.losses.shortfall, self.losses.stale_until = saved.doubts
             self.losses.lost.update(saved.lost)
             self._changed.update(saved.lost)
         if context.now < self._started + NEW_TIME:
@@ -109,13 +109,13 @@ class DoubtTracker:
     @property
     def stale_members(self) -> dict[str, LostMember]:
         """The recently failed members that offered services. Empty unless the agent's cluster data may be stale."""
-        return {} if self.completeness.doubt is Doubt.NONE else self._offering
+        return {} if self.completeness.staleness is Staleness.NONE else self._offering
 
     @property
     def is_outsider(self) -> bool:
         """Whether the agent has never been in a cluster, and is not among the seeds that would start one."""
         is_first_host = self._local_status.has_reached_seed or not self._context.config.seeds
-        return self.completeness.doubt is Doubt.JOINING and not (self._had_cluster or is_first_host)
+        return self.completeness.staleness is Staleness.JOINING and not (self._had_cluster or is_first_host)
 
     @property
     def has_tried_seeds(self) -> bool:
@@ -141,9 +141,9 @@ class DoubtTracker:
         if changed:
             self._plan_store(0.0)
         # A new agent that has met no one learns nothing without a changed member. A timer ends its wait.
-        is_waiting = self.completeness.doubt is Doubt.NEW and not self._local_status.has_met_peer
+        is_waiting = self.completeness.staleness is Staleness.NEW and not self._local_status.has_met_peer
         may_be_cut_off = bool(self.losses.lost) and self._isolation.reaches_few
-        if changed or may_be_cut_off or not (is_waiting or self.completeness.doubt is Doubt.NONE):
+        if changed or may_be_cut_off or not (is_waiting or self.completeness.staleness is Staleness.NONE):
             self._judge()
 
     def _follow(self, name: str) -> None:
@@ -170,7 +170,7 @@ class DoubtTracker:
         This applies only while the agent is joining or its view is already stale. In normal operation, a briefly
         missing record is expected.
         """
-        if self.completeness.doubt is not Doubt.NONE or not self._local_status.has_joined:
+        if self.completeness.staleness is not Staleness.NONE or not self._local_status.has_joined:
             self._awaited_records.setdefault(name, self._context.now + seconds)
 
     def end_awaiting(self, name: str) -> None:
@@ -222,11 +222,11 @@ class DoubtTracker:
         )
         self.completeness = judge(context.now, facts, losses)
         self._publish(before, changed)
-        if self.completeness.doubt is not before.doubt:
+        if self.completeness.staleness is not before.staleness:
             self._review_timer.cancel()
         if (losses.lost or self._awaited_records) and self._review_timer.callback is None:
-            is_sure = self.completeness.doubt is Doubt.NONE
-            self._review_timer = context.after(GRACE if is_sure else REVIEW_PERIOD, self._review)
+            is_current = self.completeness.staleness is Staleness.NONE
+            self._review_timer = context.after(GRACE if is_current else REVIEW_PERIOD, self._review)
 
     def _save_changes(self) -> set[str]:
         """Save the tracker's state for crash recovery.
@@ -246,7 +246,7 @@ class DoubtTracker:
             if row is not None and any(key == RECORD_TAG or key.startswith(TAG_PREFIX) for key in row.member.tags):
                 self._offering[name] = row
                 changed.add(name)
-        state = self._started, self._had_cluster, losses.shortfall, losses.doubted_until
+        state = self._started, self._had_cluster, losses.shortfall, losses.stale_until
         if state != self._state:
             self._state = changes["doubts"] = state
         return changed
@@ -258,14 +258,14 @@ class DoubtTracker:
         This order ensures that no service briefly appears empty.
         """
         context, completeness, lists = self._context, self.completeness, self.stale_members
-        if (before.doubt is Doubt.NONE) != (completeness.doubt is Doubt.NONE):
+        if (before.staleness is Staleness.NONE) != (completeness.staleness is Staleness.NONE):
             changed |= self._offering.keys()
-        elif completeness.doubt is Doubt.NONE:
+        elif completeness.staleness is Staleness.NONE:
             return
         context.effects[:0] = [RowChanged(LOST_TABLE, name, lists[name]) for name in sorted(changed & set(lists))]
         context.effects.extend(RowChanged(LOST_TABLE, name, None) for name in sorted(changed - set(lists)))
         if completeness != before:
-            place = 0 if before.doubt is Doubt.NONE else len(context.effects)
+            place = 0 if before.staleness is Staleness.NONE else len(context.effects)
             context.effects.insert(place, RowChanged(COMPLETENESS_TABLE, "", completeness))
             context.gauge("serfmp.services.doubt", int(bool(completeness.reason)))
             self._plan_store(0.0)

@@ -3,11 +3,11 @@
 import pytest
 from msgspec import structs
 
-from serfmp.model.doubt import COMPLETENESS_TABLE, GRACE, LOST_TABLE, NEW_TIME, Claim, Doubt
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest
 from serfmp.model.services.answers import find_stale
 from serfmp.model.services.instances import ServiceState, instances_of
+from serfmp.model.stale_view import COMPLETENESS_TABLE, GRACE, LOST_TABLE, NEW_TIME, Claim, Staleness
 from serfmp.wire.snapshot import SnapshotState
 from tests.harness.tiers import long, long_after
 from tests.simulator.cluster import Cluster
@@ -63,10 +63,10 @@ def test_no_service_is_empty_at_any_time_of_a_cut_and_of_its_end(tags, cut, seed
     before = site.answer("web")
     site.cut(*CUTS[cut])
     assert not site.is_ever_empty(100)
-    assert (site.completeness.doubt, site.answer("web")) == (Doubt.CUT_OFF, before)
+    assert (site.completeness.staleness, site.answer("web")) == (Staleness.CUT_OFF, before)
     site.cluster.network.heal()
     assert not site.is_ever_empty(15)
-    assert (site.completeness.doubt, site.balancer.core.table(LOST_TABLE)) == (Doubt.NONE, {})
+    assert (site.completeness.staleness, site.balancer.core.table(LOST_TABLE)) == (Staleness.NONE, {})
     assert sum("last known instances" in line for line in site.balancer.logs) == 2
 
 
@@ -77,7 +77,7 @@ def test_a_failure_that_another_member_could_see_empties_the_service_at_once(tag
     site = Site(seed, tags)
     site.cluster.crash(site.others[-1], silent)
     assert site.cluster.run_until(lambda: site.balancer.statuses()[site.others[-1].name] is MemberStatus.FAILED, 60)
-    assert (site.answer("db"), site.completeness.doubt) == (set(), Doubt.NONE)
+    assert (site.answer("db"), site.completeness.staleness) == (set(), Staleness.NONE)
 
 
 def test_an_own_passing_instance_replaces_the_lost_ones():
@@ -105,7 +105,7 @@ def test_without_a_timeout_no_list_is_kept():
     site = Site(3, (WEB, DB), timeout=0.0)
     site.cut()
     site.cluster.run(60)
-    assert (site.answer("web"), site.completeness.doubt) == (set(), Doubt.NONE)
+    assert (site.answer("web"), site.completeness.staleness) == (set(), Staleness.NONE)
 
 
 def test_a_member_that_died_during_the_cut_is_dropped_soon_after_its_end():
@@ -115,7 +115,7 @@ def test_a_member_that_died_during_the_cut_is_dropped_soon_after_its_end():
     site.cluster.crash(site.others[1], silent=True)
     site.cluster.network.heal()
     site.cluster.run(GRACE + 10)
-    assert (site.answer("web"), site.answer("db"), site.completeness.doubt) == ({"n0"}, set(), Doubt.NONE)
+    assert (site.answer("web"), site.answer("db"), site.completeness.staleness) == ({"n0"}, set(), Staleness.NONE)
 
 
 @pytest.mark.long
@@ -131,7 +131,7 @@ def test_a_restart_changes_no_answer_and_then_only_empty_services_keep_their_lis
         True,
     )
     site.cluster.run(10 * TIMEOUT)
-    assert (site.answer("db"), site.completeness.doubt) == (set(), Doubt.NONE)
+    assert (site.answer("db"), site.completeness.staleness) == (set(), Staleness.NONE)
     assert site.balancer.core.stats()["unreached"] == "n0 n1 n2"
 
 
@@ -145,11 +145,11 @@ def test_a_restarted_agent_is_in_a_minority_until_the_members_that_no_other_one_
         site.balancer.files.clear()
     site.restart(site.others, has_state_dir=has_state_dir)
     site.cluster.run(30)
-    assert (site.answer("db"), site.completeness.doubt) == ({"n1"} if has_state_dir else set(), Doubt.CUT_OFF)
+    assert (site.answer("db"), site.completeness.staleness) == ({"n1"} if has_state_dir else set(), Staleness.CUT_OFF)
     assert site.completeness.reason == "the agent has lost contact with 2 members (n1, n2), and may be partitioned"
     site.cluster.request(site.balancer, ForceLeaveRequest("n2", prune=False))
     site.cluster.run(1)
-    assert (site.answer("db"), site.completeness.doubt) == (set(), Doubt.NONE)
+    assert (site.answer("db"), site.completeness.staleness) == (set(), Staleness.NONE)
 
 
 @pytest.mark.parametrize("removal", ["failed", "pruned"])
@@ -163,7 +163,7 @@ def test_an_agent_that_returns_to_a_majority_is_sure(removal):
         site.cluster.run(5)
     site.restart(site.others)
     site.cluster.run(GRACE + 0.6 if removal == "pruned" else 0.5)
-    assert (site.answer("db"), site.completeness.doubt) == (set(), Doubt.NONE)
+    assert (site.answer("db"), site.completeness.staleness) == (set(), Staleness.NONE)
 
 
 @pytest.mark.parametrize("interruption", [None, "detector", "agent"])
@@ -180,7 +180,7 @@ def test_a_fleet_that_replaces_its_hosts_one_by_one_is_never_in_a_minority(inter
     elif interruption == "agent":
         site.restart(site.others)
     site.cluster.run(2)
-    assert (site.answer("web"), site.completeness.doubt) == ({"new2", "new3"}, Doubt.NONE)
+    assert (site.answer("web"), site.completeness.staleness) == ({"new2", "new3"}, Staleness.NONE)
 
 
 def test_members_that_leave_make_no_minority():
@@ -201,7 +201,7 @@ def test_a_node_that_rejoins_after_its_leave_keeps_its_lists():
     site.cluster.run(10)
     site.restart()
     site.cluster.run(NEW_TIME + 1)
-    assert (site.answer("web"), site.completeness.doubt) == ({"n0", "n1"}, Doubt.JOINING)
+    assert (site.answer("web"), site.completeness.staleness) == ({"n0", "n1"}, Staleness.JOINING)
 
 
 def test_a_node_that_has_left_and_has_nothing_to_join_remembers_nothing():
@@ -209,9 +209,9 @@ def test_a_node_that_has_left_and_has_nothing_to_join_remembers_nothing():
     site.cluster.leave(site.balancer)
     site.cluster.run(10)
     site.restart()
-    assert (site.answer("web"), site.completeness.doubt) == (set(), Doubt.NEW)
+    assert (site.answer("web"), site.completeness.staleness) == (set(), Staleness.NEW)
     site.cluster.run(NEW_TIME + 1)
-    assert site.completeness.doubt is Doubt.NONE
+    assert site.completeness.staleness is Staleness.NONE
 
 
 @pytest.mark.long
@@ -221,7 +221,7 @@ def test_an_agent_whose_seeds_never_answer_stays_in_doubt():
     site.balancer.files.clear()
     site.restart(seeds=(site.others[0].endpoint[0],))
     site.cluster.run(3600)
-    assert (site.completeness.doubt, site.completeness.allows(Claim.ALL_SERVICES)) == (Doubt.JOINING, False)
+    assert (site.completeness.staleness, site.completeness.allows(Claim.ALL_SERVICES)) == (Staleness.JOINING, False)
 
 
 @pytest.mark.parametrize("seed", long_after(1, range(3)))
@@ -229,7 +229,7 @@ def test_an_agent_that_hears_others_but_reaches_none_keeps_its_lists(seed):
     site = Site(seed, (WEB, DB))
     site.cluster.network.cut(["balancer"], ["n0", "n1"])
     assert not site.is_ever_empty(100)
-    assert site.completeness.doubt is Doubt.CUT_OFF
+    assert site.completeness.staleness is Staleness.CUT_OFF
 
 
 def test_a_member_that_failed_just_before_a_cut_returns_to_the_list():
@@ -238,7 +238,7 @@ def test_a_member_that_failed_just_before_a_cut_returns_to_the_list():
     assert site.cluster.run_until(lambda: not site.answer("web"), 30)
     site.cut()
     site.cluster.run(30)
-    assert (site.answer("web"), site.completeness.doubt) == ({"n0"}, Doubt.CUT_OFF)
+    assert (site.answer("web"), site.completeness.staleness) == ({"n0"}, Staleness.CUT_OFF)
 
 
 @pytest.mark.long
@@ -260,4 +260,4 @@ def test_two_balancers_that_are_cut_off_together_keep_their_lists(interruption):
         site.cluster.join(twin, site.balancer)
         site.cluster.run(2)
     assert not site.cluster.run_until(lambda: not site.answer("web"), 30)
-    assert (site.answer("web"), site.completeness.doubt) == ({"n1", "n2"}, Doubt.CUT_OFF)
+    assert (site.answer("web"), site.completeness.staleness) == ({"n1", "n2"}, Staleness.CUT_OFF)

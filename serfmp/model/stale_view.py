@@ -1,4 +1,4 @@
-"""Decides when an agent's view of its cluster may be stale, a condition that the code calls *doubt*.
+"""Decides when an agent's view of its cluster may be stale, which public answers report as `doubt`.
 
 There are two main causes (see docs/concepts/partitions.md):
 
@@ -9,12 +9,12 @@ There are two main causes (see docs/concepts/partitions.md):
    failed within that period are called *lost*. The agent serves their last known instances for any service that would
    otherwise be empty. After a restart or a regained majority, it keeps doing so for up to `GRACE` seconds.
 
-Doubt affects service lookups (`serfmp.model.services.answers`). To let a two-node cluster fail over, handlers are told
-about failed instances as long as the agent can contact at least half of the peak. While `Completeness.reason` is set,
-commands that change the cluster require `-force`.
+A stale view affects service lookups (`serfmp.model.services.answers`). To let a two-node cluster fail over, handlers
+are told about failed instances as long as the agent can contact at least half of the peak. While `Completeness.reason`
+is set, commands that change the cluster require `-force`.
 
-`serfmp.services.detector.doubt_tracker` publishes the result of `judge`. Check `Completeness.allows` before reporting
-that a member or service does not exist.
+`serfmp.services.detector.stale_view_tracker` publishes the result of `judge`. Check `Completeness.allows` before
+reporting that a member or service does not exist.
 
 All times are seconds on the same monotonic clock.
 """
@@ -40,8 +40,8 @@ LOST_TABLE: Final = "lost"
 SILENT_TABLE: Final = "silent"
 """Name of the table of `SilentMember` rows, by member name."""
 
-VALUES_DOUBT_TABLE: Final = "values-doubt"
-"""The table that publishes whether the key-value store is synced. It maps "" to a `ValuesDoubt`."""
+STORE_STALENESS_TABLE: Final = "values-doubt"
+"""The table that publishes whether the key-value store is synced. It maps "" to a `StoreStaleness`."""
 
 NEW_TIME: Final = 30.0
 """Seconds that a new agent without seeds waits for a peer before assuming that it is alone.
@@ -65,15 +65,15 @@ REMOVE_FAILED: Final = "serfmp force-leave -failed"
 """The command that removes permanently lost members."""
 
 JUST_STARTED: Final = "the agent has just started, and no member has joined it"
-"""The message that describes `Doubt.NEW`."""
+"""The message that describes `Staleness.NEW`."""
 
 NOT_JOINED: Final = "the agent has not joined its cluster"
-"""The message that describes `Doubt.JOINING`."""
+"""The message that describes `Staleness.JOINING`."""
 
 _NAMES_SHOWN: Final = 3
 
 
-class Doubt(StrEnum):
+class Staleness(StrEnum):
     """Why an agent's view of the cluster may be stale."""
 
     NONE = ""
@@ -146,7 +146,14 @@ _YES, _NO, _LISTS, _HALF, _BOTH = range(5)
 `_HALF`, it must reach at least half of the peak cluster size. `_BOTH` requires both.
 """
 
-_COLUMNS: Final = (Doubt.NONE, Doubt.NEW, Doubt.JOINING, Doubt.MISSING, Doubt.FETCHING, Doubt.CUT_OFF)
+_COLUMNS: Final = (
+    Staleness.NONE,
+    Staleness.NEW,
+    Staleness.JOINING,
+    Staleness.MISSING,
+    Staleness.FETCHING,
+    Staleness.CUT_OFF,
+)
 _CONDITIONS: Final = {
     #                            none   new    joining missing fetching cut off
     Claim.ALL_MEMBERS:          (_YES,  _YES,  _NO,    _NO,    _YES,    _YES),
@@ -165,7 +172,7 @@ _CONDITIONS: Final = {
 class Completeness(msgspec.Struct, frozen=True, array_like=True):
     """Whether an agent's view of its cluster is current, and if not, why."""
 
-    doubt: Doubt = Doubt.NONE
+    staleness: Staleness = Staleness.NONE
     reason: str = ""
     """Why the view may be stale, worded for the operator. Empty for `NONE` and `NEW`."""
     has_last_known: bool = False
@@ -195,7 +202,7 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
             _HALF: has_half,
             _BOTH: self.has_last_known and has_half,
         }
-        return is_met[_CONDITIONS[claim][_COLUMNS.index(self.doubt)]]
+        return is_met[_CONDITIONS[claim][_COLUMNS.index(self.staleness)]]
 
     def rate(self, availability: Availability) -> Freshness:
         """Return the freshness of an answer about one service."""
@@ -214,13 +221,13 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
 
         A new agent's empty list is trusted, because the cluster may have no other nodes.
         """
-        denies_all = availability is Availability.ABSENT and self.doubt is not Doubt.NEW
+        denies_all = availability is Availability.ABSENT and self.staleness is not Staleness.NEW
         return self._rate(has_evidence=self.allows(Claim.NO_INSTANCE if denies_all else Claim.ALL_SERVICES))
 
     def _rate(self, *, has_evidence: bool) -> Freshness:
         if not has_evidence:
             return Freshness.UNKNOWN
-        return Freshness.CURRENT if self.doubt in {Doubt.NONE, Doubt.NEW} else Freshness.LAST_KNOWN
+        return Freshness.CURRENT if self.staleness in {Staleness.NONE, Staleness.NEW} else Freshness.LAST_KNOWN
 
     @property
     def explanation(self) -> str:
@@ -233,7 +240,7 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
         return self.allows(Claim.ALL_MEMBERS)
 
 
-class ValuesDoubt(msgspec.Struct, frozen=True, array_like=True):
+class StoreStaleness(msgspec.Struct, frozen=True, array_like=True):
     """Whether an agent may lack keys, because it has not synced its key-value store with a peer."""
 
     reason: str = ""
@@ -280,7 +287,7 @@ class LossTracker(msgspec.Struct):
     lost: dict[str, LostMember] = {}
     shortfall: int = 0
     """How many live members the cluster is short of its recent peak size."""
-    doubted_until: float = -math.inf
+    stale_until: float = -math.inf
     """When the agent will stop suspecting a partition. Infinite while it lacks a majority."""
     is_outnumbered: bool = False
     """Whether the latest partition left this agent on the smaller side. False for an even split."""
@@ -309,7 +316,7 @@ class LossTracker(msgspec.Struct):
         self.shortfall = min(self.shortfall, len(self.lost))
 
     def follow_minority(self, now: float, alive: int, *, is_answered: bool, is_joining: bool) -> None:
-        """Check whether the agent is on the minority side of a partition, and update `doubted_until`.
+        """Check whether the agent is on the minority side of a partition, and update `stale_until`.
 
         `alive` is the number of live members, including this agent. That number falls slowly in a partition, because
         failures are detected one by one. So callers pass `is_answered=False` when hardly any probes succeed. A single
@@ -319,11 +326,11 @@ class LossTracker(msgspec.Struct):
         """
         reached = alive if is_answered else 1
         if self.lost and 2 * reached <= alive + self.shortfall:
-            self.doubted_until = math.inf
+            self.stale_until = math.inf
             self.is_outnumbered = 2 * reached < alive + self.shortfall
-        elif self.doubted_until == math.inf or (not self.lost and now < self.doubted_until):
+        elif self.stale_until == math.inf or (not self.lost and now < self.stale_until):
             has_grace = self.lost and reached > self._reached and not is_joining
-            self.doubted_until = now + GRACE if has_grace else now
+            self.stale_until = now + GRACE if has_grace else now
         self._reached = reached
 
 
@@ -346,7 +353,7 @@ class Facts(msgspec.Struct, frozen=True):
 
 def judge(now: float, facts: Facts, losses: LossTracker) -> Completeness:
     """Decide whether the agent's view of its cluster may be stale, and why."""
-    is_minority = now < losses.doubted_until
+    is_minority = now < losses.stale_until
     is_outnumbered = is_minority and losses.is_outnumbered
     if not facts.has_exchanged:
         is_waiting = facts.uptime < NEW_TIME
@@ -354,23 +361,23 @@ def judge(now: float, facts: Facts, losses: LossTracker) -> Completeness:
         awaits_old_cluster = facts.had_cluster and (is_waiting or is_minority)
         if facts.awaits_seeds or awaits_old_cluster:
             is_first_host = not (facts.awaits_seeds or is_waiting)
-            return Completeness(Doubt.JOINING, NOT_JOINED, facts.has_last_known, is_outnumbered, is_first_host)
+            return Completeness(Staleness.JOINING, NOT_JOINED, facts.has_last_known, is_outnumbered, is_first_host)
         # A first host that was rebuilt has lost that too. If it said "no such service", resolvers would cache that.
         if is_waiting and not (facts.lacking_records or is_minority):
-            return Completeness(Doubt.NEW)
+            return Completeness(Staleness.NEW)
     # After a restart of all hosts, the first two that meet have joined, but the others are still booting.
     if facts.uptime < GRACE and (missing := [name for name, row in losses.lost.items() if row.is_fresh]):
         names = f"{counted(len(missing), 'member')} since it started ({first_few(missing, _NAMES_SHOWN)})"
         reason = f"the agent has not been able to reach {names}"
-        return Completeness(Doubt.MISSING, reason, facts.has_last_known, is_outnumbered)
+        return Completeness(Staleness.MISSING, reason, facts.has_last_known, is_outnumbered)
     # A member's tags arrive before its registered instances. Meanwhile its services would look empty.
     if facts.lacking_records:
         reason = f"the agent has not fetched the services of {counted(facts.lacking_records, 'member')} yet"
-        return Completeness(Doubt.FETCHING, reason, facts.has_last_known, is_outnumbered)
+        return Completeness(Staleness.FETCHING, reason, facts.has_last_known, is_outnumbered)
     if is_minority:
         names = f"{counted(len(losses.lost), 'member')} ({first_few(list(losses.lost), _NAMES_SHOWN)})"
         reason = f"the agent has lost contact with {names}, and may be partitioned"
-        return Completeness(Doubt.CUT_OFF, reason, facts.knows_lost, is_outnumbered)
+        return Completeness(Staleness.CUT_OFF, reason, facts.knows_lost, is_outnumbered)
     return Completeness()
 
 
@@ -380,19 +387,19 @@ def judge_values(completeness: Completeness, *, is_partial: bool, living_peers: 
         return "the agent has not synced its key-value store with another member"
     if failed_peers:
         return "the other members with orchestration failed before the agent could sync its key-value store"
-    if completeness.doubt is Doubt.NEW and is_partial:
+    if completeness.staleness is Staleness.NEW and is_partial:
         return JUST_STARTED
     return "" if completeness.knows_members else completeness.reason
 
 
-def describe_unsynchronized(completeness: Completeness, values: ValuesDoubt) -> str:
+def describe_unsynchronized(completeness: Completeness, values: StoreStaleness) -> str:
     """Return why an agent still lacks its cluster's member list or key-value store; empty if it is ready."""
     if completeness.is_first_host:  # in an ordered cold start, all other hosts wait for it
         return ""
     if not completeness.knows_members:
         return completeness.explanation
     # A first host that was rebuilt has no seeds and no values, and its cluster needs a moment to find it.
-    lacks_values = values.is_partial or completeness.doubt is Doubt.NEW
+    lacks_values = values.is_partial or completeness.staleness is Staleness.NEW
     return values.reason if lacks_values else ""
 
 
@@ -403,14 +410,14 @@ def infer_freshness(doubt: str, *, has_usable: bool) -> Freshness:
     return Freshness.LAST_KNOWN if has_usable else Freshness.UNKNOWN
 
 
-def describe_refusal(kind: Doubt, reason: str) -> str:
+def describe_refusal(kind: Staleness, reason: str) -> str:
     """Return an error message if the agent's view is too stale to safely change the cluster, or ""."""
     if not reason:
         return ""
     match kind:
-        case Doubt.JOINING:
+        case Staleness.JOINING:
             return f"{reason}; fix what serfmp doctor reports, or proceed {WITH_FORCE}"
-        case Doubt.FETCHING:
+        case Staleness.FETCHING:
             return f"{reason}; try again in a few seconds"
     # Not -force: after a scale-in, that would also give up the last instance of a service.
     return f"{reason}; use another agent with -rpc-addr, or remove permanently failed members with {REMOVE_FAILED}"
