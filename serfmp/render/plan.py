@@ -6,7 +6,8 @@ restores the old files if that fails. There are two guarantees:
 
 1. A member is removed from a file only when it is known to be gone. A restarted agent knows no members until it has
    joined, so `require_complete_view` compares its member list with the list saved at the last render (`RenderState`).
-   Once the agent has joined, the file gets both its members and the saved ones that it has yet to find (`find_kept`).
+   Once the agent has joined, the file gets both its members and the saved ones that it has yet to find
+   (`find_saved_members`).
 2. Every failed update is retried. Before writing a file, the renderer records that a reload is pending (*owed*). That
    flag survives renderer restarts, and is cleared when the reload command succeeds.
 """
@@ -60,7 +61,7 @@ class View(NamedTuple):
     """When the agent started. Serf does not report this, so for Serf it is when the connection was opened."""
     is_joining: bool | None
     """Whether the agent has yet to sync with its cluster. None for Serf agents."""
-    stale: frozenset[str] = frozenset()
+    last_known: frozenset[str] = frozenset()
     """The unreachable members whose last known service instances are still served."""
     is_unattended: bool = False
     """Whether the renderer starts with the agent, instead of being run once by a user or a script."""
@@ -160,7 +161,7 @@ class Draft(NamedTuple):
     old_serial: int
     new: bytes
     serial: int
-    kept: Collection[str] = ()
+    saved_members: Collection[str] = ()
     """The saved members that were rendered although the agent does not list them."""
 
 
@@ -252,11 +253,11 @@ def require_complete_view(item: Draft, view: View) -> None:
     if may_be_found and shrinks:
         raise HeldError(f"{path} was not updated: it would shrink, and {JUST_STARTED}")
 
-    if not item.kept and _may_lack_members(item.old, item.new, state, view):
+    if not item.saved_members and _may_lack_members(item.old, item.new, state, view):
         _wait_for_members(item, view)
 
 
-def find_kept(template: Template, state: RenderState, view: View) -> dict[str, SavedMember]:
+def find_saved_members(template: Template, state: RenderState, view: View) -> dict[str, SavedMember]:
     """Return the saved members to render beside those of a restarted agent, while it may still rediscover them.
 
     They may be dead, so holding the file instead could keep every working server out of it.
@@ -272,7 +273,7 @@ def find_kept(template: Template, state: RenderState, view: View) -> dict[str, S
 def require_settled(drafts: Sequence[Draft]) -> None:
     """Raise `HeldError` if a file that was just updated still has saved members, so that it is rendered again."""
     for item in drafts:
-        if item.kept:
+        if item.saved_members:
             limit = f"for up to {min(item.template.join_timeout, PARTIAL_WAIT):g}s"
             raise HeldError(f"{item.file.path} keeps its previous members {limit}: {_NOT_REDISCOVERED}")
 
@@ -332,11 +333,11 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
             item.file.remember(replace(state, held_since=state.held_since or view.now, joined_at=joined_at))
         raise
     for item in drafts:
-        if item.kept:
+        if item.saved_members:
             item.file.remember(replace(item.file.state, joined_at=_joined_at(item.file.state, view)))
     changed = [item for item in drafts if item.new != item.old]
     members = frozenset(name for name, status in view.statuses.items() if status == "alive" and name != view.own)
-    members |= view.stale
+    members |= view.last_known
     timeout = max(item.template.reload_timeout for item in drafts)
     withholds_token = any(item.template.withhold_secrets for item in drafts)
     reload = ShellCommand(drafts[0].template.reload, timeout, withholds_token=withholds_token)
@@ -347,7 +348,7 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
         yield from _undo(drafts, reload, failure)
     for item in drafts:
         state = replace(item.file.state, serial=item.serial, is_owed=False)
-        if not item.kept:  # otherwise the wait continues, for the same members
+        if not item.saved_members:  # otherwise the wait continues, for the same members
             usable = state.usable if view.usable is None else view.usable
             # Tags that the file does not use cause no disk write.
             is_same = item.new == item.old and state.saved.keys() == members
@@ -439,7 +440,7 @@ class _Installation:
         file, state = item.file, item.file.state
         if item.old is None:
             members: frozenset[str] | None = self._members
-        elif item.kept:
+        elif item.saved_members:
             members = state.members
         else:
             members = None if state.members is None else state.members | self._members

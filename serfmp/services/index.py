@@ -44,7 +44,7 @@ class ServiceIndex:
 
     def __init__(self) -> None:
         self._known = _Instances()
-        self._stale = _Instances()
+        self._last_known = _Instances()
         self._lost: dict[str, LostMember] = {}
 
     @property
@@ -55,7 +55,7 @@ class ServiceIndex:
     @property
     def services(self) -> set[str]:
         """The names of all services, including those on unreachable members."""
-        return {*self._known.by_service, *self._stale.by_service}
+        return {*self._known.by_service, *self._last_known.by_service}
 
     def set_member(self, name: str, member: Member | None) -> set[str]:
         """Index a member's instances (None removes them). Return the affected services."""
@@ -67,9 +67,9 @@ class ServiceIndex:
             self._lost.pop(name, None)
         else:
             self._lost[name] = row
-        changed = self._stale.replace(name, row.member if row else None)
+        changed = self._last_known.replace(name, row.member if row else None)
         # Equal instances count too: the row may have ceased to be fresh.
-        return changed | {instance.service for instance in self._stale.by_node.get(name, ())}
+        return changed | {instance.service for instance in self._last_known.by_node.get(name, ())}
 
     def answer(
         self, service: str, completeness: Completeness, *, is_for_template: bool = True
@@ -79,11 +79,11 @@ class ServiceIndex:
         During a partition, instances on failed members keep their last known state. To allow failover, pass
         `is_for_template=False`: they are then marked unreachable, unless this agent is on the smaller side.
         """
-        with_stale = is_for_template or not completeness.allows(Claim.HANDLER_LOST_IS_DOWN)
-        lost = [(self._lost[one.node], one) for one in self._stale.by_service.get(service, {}).values()]
+        with_last_known = is_for_template or not completeness.allows(Claim.HANDLER_LOST_IS_DOWN)
+        lost = [(self._lost[one.node], one) for one in self._last_known.by_service.get(service, {}).values()]
         known = self._known.by_service.get(service, {}).values()
-        found = assemble(known, [(row, one) for row, one in lost if with_stale or row.is_fresh])
-        gone = [one for row, one in lost if not (with_stale or row.is_fresh)]
+        found = assemble(known, [(row, one) for row, one in lost if with_last_known or row.is_fresh])
+        gone = [one for row, one in lost if not (with_last_known or row.is_fresh)]
         for one in gone:
             found.setdefault((one.node, one.id), msgspec.structs.replace(one, state=ServiceState.UNREACHABLE))
         if is_for_template:

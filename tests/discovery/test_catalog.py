@@ -9,7 +9,7 @@ import pytest
 from serfmp.discovery.catalog import Catalog
 from serfmp.model.definitions import ServiceDefinition, Verdict
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.services.answers import find_stale
+from serfmp.model.services.answers import find_last_known
 from serfmp.model.services.instances import instances_of
 from serfmp.model.services.records import InstanceCheck, RecordedInstance, make_record
 from serfmp.model.stale_view import LostMember
@@ -60,11 +60,11 @@ def test_listings_and_their_changes_equal_the_answer_from_all_rows(seed):
             catalog.update(name, members.get(name))
             if status is not MemberStatus.FAILED and lost.pop(name, None):
                 catalog.set_lost(name, None)
-        kept = find_stale(members.values(), lost.values())
+        kept = find_last_known(members.values(), lost.values())
         expected = {one.key: one for row in (*members.values(), *kept) for one in instances_of(row)}
         assert [one.instance for one in catalog.select(None)] == [expected[key] for key in sorted(expected)]
         assert {key: one for key, one in followed.items() if one} == expected
-        assert set(catalog.stale) == {one.service for row in kept for one in instances_of(row)}
+        assert set(catalog.last_known) == {one.service for row in kept for one in instances_of(row)}
         assert all(one.host.label for one in catalog.select(None, usable=True))
 
 

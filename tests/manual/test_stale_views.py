@@ -13,7 +13,7 @@ import pytest
 from serfmp.client import Client, Freshness, RolloutError, UnsureError
 from serfmp.client.rollouts import Rollouts
 from serfmp.rollout.desired_release import DesiredRelease, encode_release, key_of
-from serfmp.services.detector.saved import LISTS_FILE
+from serfmp.services.detector.saved import LAST_KNOWN_FILE
 from tests.harness import NeverHeld, eventually
 from tests.harness.commands import run_command
 from tests.harness.discovery import DEADLINE_S, Directory, ask_dns, http_get
@@ -87,7 +87,7 @@ class Site:
     def restarted(self):
         """Restart with the last known instances in `state_dir`, and reach no member."""
         (web,) = self.start_cluster(2)
-        stored = self.directory / "state" / LISTS_FILE  # not its temporary file, which a kill would leave unused
+        stored = self.directory / "state" / LAST_KNOWN_FILE  # not its temporary file, which a kill would leave unused
         eventually(lambda: stored.exists() and b"web1" in stored.read_bytes(), DEADLINE_S, "the member is stored")
         self.agent.kill()
         web.kill()

@@ -7,7 +7,7 @@ from msgspec import structs
 
 from serfmp.model.definitions import ServiceDefinition
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.services.answers import find_stale
+from serfmp.model.services.answers import find_last_known
 from serfmp.model.services.instances import instances_of
 from serfmp.model.services.records import RecordedInstance, make_record
 from serfmp.model.stale_view import Completeness, LostMember, Staleness
@@ -34,7 +34,7 @@ def test_the_answer_is_that_of_rpc_and_each_change_is_reported(seed):
             lost[name] = rng.choice([None, LostMember(member(name, tags), 0.0, rng.random() < 0.5)])
             changed = index.set_lost(name, lost[name])
         known = list(filter(None, members.values()))
-        rows = [*known, *find_stale(known, list(filter(None, lost.values())))]
+        rows = [*known, *find_last_known(known, list(filter(None, lost.values())))]
         for service, before in answers.items():
             found = {one.node: one for row in rows for one in instances_of(row) if one.service == service}
             expected = tuple((node, one.address, one.port, one.state, one.id) for node, one in sorted(found.items()))

@@ -128,8 +128,10 @@ def stale_view_headers(catalog: Catalog, service: str | None = None) -> tuple[tu
     """Return the headers that mark an answer about one service, or all, as possibly stale."""
     if not catalog.completeness.reason:
         return ()
-    is_stale = service in catalog.stale if service else bool(catalog.stale)
-    return ("X-Serfmp-Doubt", catalog.completeness.staleness.value), *([("X-Serfmp-Kept", "true")] if is_stale else [])
+    has_last_known = service in catalog.last_known if service else bool(catalog.last_known)
+    return ("X-Serfmp-Doubt", catalog.completeness.staleness.value), *(
+        [("X-Serfmp-Kept", "true")] if has_last_known else []
+    )
 
 
 def to_json(value: object) -> bytes:

@@ -88,7 +88,7 @@ class OverviewRoute:
         facts = Facts(
             node=catalog.local,
             doubt=catalog.completeness.reason,
-            kept=sorted(catalog.stale),
+            last_known=sorted(catalog.last_known),
             outages=[outage.service for outage in self._outages.outages()],
             failed=len(failed),
             silent=len(silent),

@@ -37,7 +37,7 @@ class Facts(Struct, frozen=True):
 
     node: str
     doubt: str = ""
-    kept: Sequence[str] = ()
+    last_known: Sequence[str] = ()
     """The services for which the agent serves the last known instances."""
     outages: Sequence[str] = ()
     failed: int = 0
@@ -67,13 +67,15 @@ def judge(facts: Facts) -> Verdict:
     wrong, going = _list_problems(facts)
     others, seen_by = ", ".join([*wrong, *going]), f"As seen by {facts.node}."
     unsure = (
-        f"Cannot confirm a passing instance of {_join(facts.kept)}" if facts.kept else "The cluster state is unknown"
+        f"Cannot confirm a passing instance of {_join(facts.last_known)}"
+        if facts.last_known
+        else "The cluster state is unknown"
     )
     if facts.outages:
         outage = f"{_join(facts.outages)} {'has' if len(facts.outages) == 1 else 'have'} no passing instance"
         return Verdict("bad", f"{outage}. {unsure}" if facts.doubt else outage, others or seen_by)
     if facts.doubt:
-        return Verdict("bad" if facts.kept else "warn", unsure, others or "See serfmp doctor.")
+        return Verdict("bad" if facts.last_known else "warn", unsure, others or "See serfmp doctor.")
     if wrong:
         return Verdict("bad", ", ".join(wrong), ", ".join(going) or seen_by)
     if facts.missing:

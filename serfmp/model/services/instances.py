@@ -41,9 +41,9 @@ DOWN_SUFFIX: Final = ":down"
 DRAINED_SUFFIX: Final = ":out"
 """Tag suffix of an individually drained instance. Must fit into the tag space reserved for `DOWN_SUFFIX`."""
 DRAIN_TAG: Final = "drain"
-STALE_STATUS: Final = "kept"
+LAST_KNOWN_STATUS: Final = "kept"
 """The member status that RPC reports for a lost member whose last known instances are still served."""
-OFFERING_STATUSES: Final = frozenset({"alive", "failed", STALE_STATUS})
+OFFERING_STATUSES: Final = frozenset({"alive", "failed", LAST_KNOWN_STATUS})
 """The statuses in which a member has instances."""
 NAME_RULE: Final = "1 to 63 lower-case letters, digits and hyphens, with no hyphen at either end"
 """The rule of `is_service_name`, for error messages."""

@@ -122,6 +122,6 @@ def _describe_cause(drain: Drain) -> str:
     return (f" by a {drain.owner}" if drain.owner else "") + (f": {drain.reason}" if drain.reason else "")
 
 
-def describe_doubt(doubt: str, kept: Sequence[str]) -> str:
-    """Return why an agent's view may be stale, and the services (`kept`) for which it serves last known instances."""
-    return f"{doubt}; serving the last known instances of {', '.join(kept)}" if kept else doubt
+def describe_doubt(doubt: str, last_known: Sequence[str]) -> str:
+    """Return why an agent's view may be stale, and the services for which it serves last known instances."""
+    return f"{doubt}; serving the last known instances of {', '.join(last_known)}" if last_known else doubt

@@ -38,7 +38,7 @@ from serfmp.model.stale_view import (
     Staleness,
     judge,
 )
-from serfmp.services.detector.saved import LISTS_FILE, SavedServices
+from serfmp.services.detector.saved import LAST_KNOWN_FILE, SavedServices
 from serfmp.text.plurals import counted
 from serfmp.wire.msgpack_raw import flag, integer, items, pack, raw, read_value, real, text
 from serfmp.wire.tags import encode_tags
@@ -85,7 +85,7 @@ class StaleViewTracker:
         self._next_store = self._store_at = -math.inf
         self._has_warned, self._has_exchanged = False, core.local_status.has_met_peer
         is_stored = config.has_state_dir and config.last_list_timeout and not config.state_follows_snapshot
-        self.file = StoredState(context, LISTS_FILE, self._encode) if is_stored else None
+        self.file = StoredState(context, LAST_KNOWN_FILE, self._encode) if is_stored else None
         core.hooks.on_verdict(self._note_verdict)
         self.losses = LossTracker(config.last_list_timeout, self._changed.add)
         self.completeness = Completeness(Staleness.JOINING)
@@ -107,7 +107,7 @@ class StaleViewTracker:
         self._review()
 
     @property
-    def stale_members(self) -> dict[str, LostMember]:
+    def last_known_members(self) -> dict[str, LostMember]:
         """The recently failed members that offered services. Empty unless the agent's cluster data may be stale."""
         return {} if self.completeness.staleness is Staleness.NONE else self._offering
 
@@ -257,7 +257,7 @@ class StaleViewTracker:
         Last known instances are added before the pending membership changes are published, and removed only afterwards.
         This order ensures that no service briefly appears empty.
         """
-        context, completeness, lists = self._context, self.completeness, self.stale_members
+        context, completeness, lists = self._context, self.completeness, self.last_known_members
         if (before.staleness is Staleness.NONE) != (completeness.staleness is Staleness.NONE):
             changed |= self._offering.keys()
         elif completeness.staleness is Staleness.NONE:
@@ -274,7 +274,7 @@ class StaleViewTracker:
 
     def _log(self) -> None:
         """Log when service lookups start or stop falling back to stale data. Stay quiet just after a restart."""
-        context, rows = self._context, self.stale_members
+        context, rows = self._context, self.last_known_members
         context.gauge("serfmp.services.remembered", len(rows))
         is_keeping = bool(rows) and context.now >= self._started + GRACE
         if is_keeping and not self._has_warned:

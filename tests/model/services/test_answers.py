@@ -7,7 +7,7 @@ from msgspec import structs
 
 from serfmp.discovery.catalog import Catalog
 from serfmp.model.members import MemberStatus
-from serfmp.model.services.answers import assemble, find_stale
+from serfmp.model.services.answers import assemble, find_last_known
 from serfmp.model.services.instances import instances_of
 from serfmp.model.stale_view import LostMember
 from tests.model.samples import member
@@ -26,7 +26,7 @@ LOST = member("lost", {"role": "a", "svc.web": "80", "svc.db": "1", "svc.cache":
     ],
 )
 def test_a_lost_instance_stands_in_only_without_a_passing_one_or_just_after_a_restart(known, is_fresh, keys):
-    kept = find_stale([member("known", known)], [LostMember(LOST, 0.0, is_fresh)])
+    kept = find_last_known([member("known", known)], [LostMember(LOST, 0.0, is_fresh)])
     assert [key for row in kept for key in row.tags] == keys
 
 
@@ -39,7 +39,7 @@ def test_an_answer_has_a_lost_instance_only_without_a_passing_one(tag, nodes):
 
 def test_a_restart_does_not_revive_a_dead_member_while_another_was_passing():
     alive = LostMember(structs.replace(LOST, name="alive"), 0.0, is_fresh=True)
-    assert [one.name for one in find_stale([], [LostMember(LOST, 0.0), alive])] == ["alive"]
+    assert [one.name for one in find_last_known([], [LostMember(LOST, 0.0), alive])] == ["alive"]
 
 
 def list_fates(name):
@@ -55,7 +55,7 @@ def test_handlers_commands_and_dns_merge_current_and_last_known_instances_alike(
         members, lost = (list(filter(None, column)) for column in zip(*fates, strict=True))
         current = [one for row in members for one in instances_of(row)]
         of_handlers = assemble(current, [(row, one) for row in lost for one in instances_of(row.member)])
-        rows = [*members, *find_stale(members, lost)]
+        rows = [*members, *find_last_known(members, lost)]
         of_commands = {(one.node, one.id): one for row in rows for one in instances_of(row)}
         catalog = Catalog("local", lambda: 1.0)
         for row in members:

@@ -6,7 +6,7 @@ from serfmp.model.definitions import NEEDS_REGISTRATION
 from serfmp.model.owned_tags import DRAINS_FILE
 from serfmp.model.registry_requests import DeregisterRequest
 from serfmp.services.detector.part import ServicesPart
-from serfmp.services.detector.saved import CHECKS_FILE, LISTS_FILE, REGISTRATIONS_FILE, SavedServices
+from serfmp.services.detector.saved import CHECKS_FILE, LAST_KNOWN_FILE, REGISTRATIONS_FILE, SavedServices
 from serfmp.values.detector.key_value_store import SavedValues
 from tests.detector.rig import OWN, OWN_ADDRESS, PORT, Rig
 
@@ -19,7 +19,7 @@ def test_an_agent_without_registration_says_how_to_switch_it_on():
 
 def test_only_files_that_others_or_checks_can_replace_are_caches():
     files = ServicesPart.state_files(CoreConfig(OWN, OWN_ADDRESS, PORT, registration=True, services=("web",)))
-    assert {name for name, use in files.items() if use.is_cache} == {LISTS_FILE, CHECKS_FILE}
+    assert {name for name, use in files.items() if use.is_cache} == {LAST_KNOWN_FILE, CHECKS_FILE}
     assert {name for name, use in files.items() if not use.is_cache} == {DRAINS_FILE, REGISTRATIONS_FILE}
 
 

@@ -5,7 +5,7 @@ from msgspec import structs
 
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest
-from serfmp.model.services.answers import find_stale
+from serfmp.model.services.answers import find_last_known
 from serfmp.model.services.instances import ServiceState, instances_of
 from serfmp.model.stale_view import COMPLETENESS_TABLE, GRACE, LOST_TABLE, NEW_TIME, Claim, Staleness
 from serfmp.wire.snapshot import SnapshotState
@@ -47,7 +47,7 @@ class Site:
 
     def answer(self, service):
         members = list(self.balancer.core.members())
-        kept = find_stale(members, self.balancer.core.table(LOST_TABLE).values())
+        kept = find_last_known(members, self.balancer.core.table(LOST_TABLE).values())
         found = [one for member in (*members, *kept) for one in instances_of(member)]
         return {one.node for one in found if one.service == service and one.state is ServiceState.PASSING}
 

@@ -51,8 +51,8 @@ export class Cluster {
   firstOverview;
   /** Why the agent may not know all instances; empty if it is sure. */
   doubt = "";
-  /** The services for which the agent answers with their last list. */
-  kept = [];
+  /** The services for which the agent answers with their last known instances. */
+  lastKnown = [];
   /** Oldest first. */
   timeline = [];
   /** Seconds since the epoch at which the agent began its timeline. */
@@ -109,7 +109,7 @@ export class Cluster {
         if (this.members.has(data.node)) this.#change(data.node).instances.delete(keyOf(data));
         break;
       case "doubt":
-        Object.assign(this, { doubt: data.doubt, kept: data.kept });
+        Object.assign(this, { doubt: data.doubt, lastKnown: data.kept });
         break;
       case "overview":
         this.firstOverview = data;

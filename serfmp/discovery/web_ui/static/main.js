@@ -88,8 +88,8 @@ function notice() {
     return html("p", { class: "bad" }, lost, shown, "Retrying automatically. ", agent.reason);
   }
   if (cluster.doubt && agent.state !== "locked") {
-    const kept = cluster.kept.length > 0 && `Serving the last known instances of ${ui.listed(cluster.kept)}.`;
-    return html("p", { class: "warn" }, html("strong", {}, "Data may be stale: "), `${cluster.doubt}. `, kept);
+    const served = cluster.lastKnown.length > 0 && `Serving the last known instances of ${ui.listed(cluster.lastKnown)}.`;
+    return html("p", { class: "warn" }, html("strong", {}, "Data may be stale: "), `${cluster.doubt}. `, served);
   }
   const remaining = to * 1000 + GAP_NOTICE_MS - Date.now();
   if (agent.state !== "live" || remaining <= 0) return null;
