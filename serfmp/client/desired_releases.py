@@ -97,8 +97,8 @@ def _write(
         done = client.set_value(key, value, wait_s=QUIET_WAIT)
     status = ValueStatus(done.version, done.members)
     # Failed members are missing only if the agent may be partitioned.
-    may_be_cut_off = _has_failed(status, done.missing)
-    needs_all = awaited is None or may_be_cut_off or not _has_majority(status, awaited)
+    may_be_partitioned = _has_failed(status, done.missing)
+    needs_all = awaited is None or may_be_partitioned or not _has_majority(status, awaited)
     slow = [node for node in done.missing if needs_all or node in (awaited or ())]
     if slow and done.members:
         on_wait(f"waiting up to {WRITE_WAIT:g}s for {names(slow)} to confirm the change to the desired release")

@@ -85,7 +85,7 @@ class Staleness(StrEnum):
     """The agent just restarted, and has not reached all members that were alive before."""
     FETCHING = "fetching"
     """The agent just learned of members whose service records it has not fetched yet."""
-    CUT_OFF = "cut-off"
+    PARTITIONED = "cut-off"
     """The agent may be on the minority side of a network partition."""
 
 
@@ -152,7 +152,7 @@ _COLUMNS: Final = (
     Staleness.JOINING,
     Staleness.MISSING,
     Staleness.FETCHING,
-    Staleness.CUT_OFF,
+    Staleness.PARTITIONED,
 )
 _CONDITIONS: Final = {
     #                            none   new    joining missing fetching cut off
@@ -377,7 +377,7 @@ def judge(now: float, facts: Facts, losses: LossTracker) -> Completeness:
     if is_minority:
         names = f"{counted(len(losses.lost), 'member')} ({first_few(list(losses.lost), _NAMES_SHOWN)})"
         reason = f"the agent has lost contact with {names}, and may be partitioned"
-        return Completeness(Staleness.CUT_OFF, reason, facts.knows_lost, is_outnumbered)
+        return Completeness(Staleness.PARTITIONED, reason, facts.knows_lost, is_outnumbered)
     return Completeness()
 
 

@@ -70,13 +70,13 @@ def test_half_of_the_peak_is_a_minority(failed, alive, is_sure):
 
 
 def test_an_agent_that_no_member_answers_is_a_minority_from_its_first_loss():
-    assert follow(peak_without("a", alive=9), 0.0, 9, is_answered=False) is Staleness.CUT_OFF
+    assert follow(peak_without("a", alive=9), 0.0, 9, is_answered=False) is Staleness.PARTITIONED
 
 
 def test_a_minority_ends_after_a_grace_if_members_return():
     losses = peak_without("a", "b", alive=1)
     losses.fill_place("a")
-    assert (follow(losses, 10.0, 2), follow(losses, 9.9 + GRACE, 2)) == (Staleness.CUT_OFF, Staleness.CUT_OFF)
+    assert (follow(losses, 10.0, 2), follow(losses, 9.9 + GRACE, 2)) == (Staleness.PARTITIONED, Staleness.PARTITIONED)
     assert follow(losses, 10.0 + GRACE, 2) is Staleness.NONE
 
 
@@ -84,7 +84,7 @@ def test_a_minority_ends_at_once_if_members_are_removed_or_too_old():
     removed, old = peak_without("a", "b", alive=2), peak_without("a", "b", alive=2)
     removed.fill_place("a")
     old.expire(TIMEOUT - 1, started=0.0)
-    assert (follow(removed, 1.0, 2), follow(old, TIMEOUT - 1, 2)) == (Staleness.NONE, Staleness.CUT_OFF)
+    assert (follow(removed, 1.0, 2), follow(old, TIMEOUT - 1, 2)) == (Staleness.NONE, Staleness.PARTITIONED)
     old.expire(TIMEOUT, started=0.0)
     assert follow(old, TIMEOUT, 2) is Staleness.NONE
 
@@ -123,10 +123,10 @@ def test_values_need_a_comparison_unless_no_member_can_have_others(completeness,
 @pytest.mark.parametrize(("lost", "alive", "is_outnumbered"), [("a", 1, False), ("ab", 2, False), ("ab", 1, True)])
 def test_only_less_than_half_is_outnumbered_and_stays_so_during_the_grace(lost, alive, is_outnumbered):
     losses = peak_without(*lost, alive=alive)
-    assert (follow(losses, 0.0, alive), losses.is_outnumbered) == (Staleness.CUT_OFF, is_outnumbered)
+    assert (follow(losses, 0.0, alive), losses.is_outnumbered) == (Staleness.PARTITIONED, is_outnumbered)
     if lost[1:]:
         losses.fill_place("a")
-        assert (follow(losses, 1.0, alive + 1), losses.is_outnumbered) == (Staleness.CUT_OFF, is_outnumbered)
+        assert (follow(losses, 1.0, alive + 1), losses.is_outnumbered) == (Staleness.PARTITIONED, is_outnumbered)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_commands_read_the_published_doubt_and_serf_has_none(stats, expected):
 
 
 def test_the_advice_after_a_loss_of_members_is_not_force():
-    advice = describe_refusal(Staleness.CUT_OFF, "it may be cut off")
+    advice = describe_refusal(Staleness.PARTITIONED, "it may be cut off")
     assert (advice.endswith("serfmp force-leave -failed"), " -force" in advice) == (True, False)
 
 
@@ -157,7 +157,7 @@ def test_only_a_sure_agent_denies_any_name_and_a_new_one_those_that_it_knows(dou
 @pytest.mark.parametrize("is_outnumbered", [False, True])
 def test_a_minority_tells_handlers_of_an_outage_only_if_it_is_exactly_half(claim, is_outnumbered):
     assert (
-        Completeness(Staleness.CUT_OFF, has_last_known=True, is_outnumbered=is_outnumbered).allows(claim)
+        Completeness(Staleness.PARTITIONED, has_last_known=True, is_outnumbered=is_outnumbered).allows(claim)
         != is_outnumbered
     )
 
@@ -173,9 +173,9 @@ def test_a_minority_tells_handlers_of_an_outage_only_if_it_is_exactly_half(claim
             "last-known unknown unknown unknown",
             "last-known unknown",
         ),
-        (Completeness(Staleness.CUT_OFF), "last-known unknown unknown unknown", "last-known unknown"),
+        (Completeness(Staleness.PARTITIONED), "last-known unknown unknown unknown", "last-known unknown"),
         (
-            Completeness(Staleness.CUT_OFF, has_last_known=True),
+            Completeness(Staleness.PARTITIONED, has_last_known=True),
             "last-known unknown last-known last-known",
             "last-known " * 2,
         ),

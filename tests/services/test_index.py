@@ -43,7 +43,7 @@ def test_the_answer_is_that_of_rpc_and_each_change_is_reported(seed):
             answers[service] = expected
 
 
-@pytest.mark.parametrize("doubt", [Staleness.JOINING, Staleness.MISSING, Staleness.CUT_OFF])
+@pytest.mark.parametrize("doubt", [Staleness.JOINING, Staleness.MISSING, Staleness.PARTITIONED])
 def test_an_agent_in_doubt_has_no_answer_without_a_passing_instance(doubt):
     index = ServiceIndex()
     index.set_member("x", member("x", {"svc.up": "1", "svc.down": "1:down"}))

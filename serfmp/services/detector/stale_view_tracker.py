@@ -142,8 +142,8 @@ class StaleViewTracker:
             self._plan_store(0.0)
         # A new agent that has met no one learns nothing without a changed member. A timer ends its wait.
         is_waiting = self.completeness.staleness is Staleness.NEW and not self._local_status.has_met_peer
-        may_be_cut_off = bool(self.losses.lost) and self._isolation.reaches_few
-        if changed or may_be_cut_off or not (is_waiting or self.completeness.staleness is Staleness.NONE):
+        may_be_partitioned = bool(self.losses.lost) and self._isolation.reaches_few
+        if changed or may_be_partitioned or not (is_waiting or self.completeness.staleness is Staleness.NONE):
             self._judge()
 
     def _follow(self, name: str) -> None:

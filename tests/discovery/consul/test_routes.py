@@ -58,7 +58,7 @@ def test_a_blocking_query_waits_until_its_own_service_changes(pair):
 
 def test_an_agent_in_doubt_answers_with_an_error_and_not_with_an_empty_list(pair):
     assert pair.get("health/service/db") == []
-    pair.catalog.set_completeness(Completeness(Staleness.CUT_OFF, "it is cut off"))
+    pair.catalog.set_completeness(Completeness(Staleness.PARTITIONED, "it is cut off"))
     with pytest.raises(RequestError, match="it is cut off") as caught:
         pair.get("health/service/db")
     assert (caught.value.status, pair.ask("health/service/web").status) == (503, 200)
@@ -130,7 +130,9 @@ def test_a_minority_gives_an_empty_list_only_for_a_query_whose_last_list_was_emp
     reader.add("lost", *lost, status=MemberStatus.FAILED)
     reader.catalog.set_lost("lost", LostMember(make_member("lost", *lost), 0.0))
     for has_last_known in True, False:
-        reader.catalog.set_completeness(Completeness(Staleness.CUT_OFF, "it is cut off", has_last_known=has_last_known))
+        reader.catalog.set_completeness(
+            Completeness(Staleness.PARTITIONED, "it is cut off", has_last_known=has_last_known)
+        )
         if was_empty and has_last_known:
             assert (reader.get(target), dict(reader.ask(target).headers)["X-Serfmp-Doubt"]) == ([], "cut-off")
         else:

@@ -63,7 +63,7 @@ def test_no_service_is_empty_at_any_time_of_a_cut_and_of_its_end(tags, cut, seed
     before = site.answer("web")
     site.cut(*CUTS[cut])
     assert not site.is_ever_empty(100)
-    assert (site.completeness.staleness, site.answer("web")) == (Staleness.CUT_OFF, before)
+    assert (site.completeness.staleness, site.answer("web")) == (Staleness.PARTITIONED, before)
     site.cluster.network.heal()
     assert not site.is_ever_empty(15)
     assert (site.completeness.staleness, site.balancer.core.table(LOST_TABLE)) == (Staleness.NONE, {})
@@ -145,7 +145,10 @@ def test_a_restarted_agent_is_in_a_minority_until_the_members_that_no_other_one_
         site.balancer.files.clear()
     site.restart(site.others, has_state_dir=has_state_dir)
     site.cluster.run(30)
-    assert (site.answer("db"), site.completeness.staleness) == ({"n1"} if has_state_dir else set(), Staleness.CUT_OFF)
+    assert (site.answer("db"), site.completeness.staleness) == (
+        {"n1"} if has_state_dir else set(),
+        Staleness.PARTITIONED,
+    )
     assert site.completeness.reason == "the agent has lost contact with 2 members (n1, n2), and may be partitioned"
     site.cluster.request(site.balancer, ForceLeaveRequest("n2", prune=False))
     site.cluster.run(1)
@@ -229,7 +232,7 @@ def test_an_agent_that_hears_others_but_reaches_none_keeps_its_lists(seed):
     site = Site(seed, (WEB, DB))
     site.cluster.network.cut(["balancer"], ["n0", "n1"])
     assert not site.is_ever_empty(100)
-    assert site.completeness.staleness is Staleness.CUT_OFF
+    assert site.completeness.staleness is Staleness.PARTITIONED
 
 
 def test_a_member_that_failed_just_before_a_cut_returns_to_the_list():
@@ -238,7 +241,7 @@ def test_a_member_that_failed_just_before_a_cut_returns_to_the_list():
     assert site.cluster.run_until(lambda: not site.answer("web"), 30)
     site.cut()
     site.cluster.run(30)
-    assert (site.answer("web"), site.completeness.staleness) == ({"n0"}, Staleness.CUT_OFF)
+    assert (site.answer("web"), site.completeness.staleness) == ({"n0"}, Staleness.PARTITIONED)
 
 
 @pytest.mark.long
@@ -260,4 +263,4 @@ def test_two_balancers_that_are_cut_off_together_keep_their_lists(interruption):
         site.cluster.join(twin, site.balancer)
         site.cluster.run(2)
     assert not site.cluster.run_until(lambda: not site.answer("web"), 30)
-    assert (site.answer("web"), site.completeness.staleness) == ({"n1", "n2"}, Staleness.CUT_OFF)
+    assert (site.answer("web"), site.completeness.staleness) == ({"n1", "n2"}, Staleness.PARTITIONED)
