@@ -30,7 +30,7 @@ TOPICS: Final = {
         model.core_config:CoreConfig.event_buffer""",
     "Services": """
         model.services.records:INSTANCES_LIMIT model.services.records:RECORD_LIMIT
-        services.detector.exchange:RECORDS_LIMIT model.services.registry_rules:CHECKS_LIMIT""",
+        services.detector.exchange:RECORDS_LIMIT model.services.registration_rules:CHECKS_LIMIT""",
     "Key-value store": """
         model.values:KEY_LIMIT values.limits:VALUE_LIMIT values.limits:KEYS_LIMIT values.limits:STORE_LIMIT
         values.limits:DELETED_LIMIT values.detector.writes:QUEUED_BYTES

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from serfmp.client import AgentError, RegisteredCheck, RegisteredService
-from serfmp.services.detector.registry import RESTORED_TIME
+from serfmp.services.detector.registrations import RESTORED_TIME
 from serfmp.services.rpc.sessions import LEASE
 from tests.harness import eventually
 from tests.harness.commands import ROOT, run_command

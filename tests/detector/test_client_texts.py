@@ -8,7 +8,7 @@ import pytest
 from serfmp.errors import UserError
 from serfmp.model import requests
 from serfmp.model.definitions import ServiceDefinition, Verdict
-from serfmp.model.registry_requests import AddCheckRequest, HeartbeatRequest, MaintenanceRequest, RegisterRequest
+from serfmp.model.registration_requests import AddCheckRequest, HeartbeatRequest, MaintenanceRequest, RegisterRequest
 from serfmp.model.services.registrations import parse_check, parse_registration
 from serfmp.process import table
 from serfmp.process.packing import pack

@@ -26,7 +26,7 @@ from serfmp.errors import UserError
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.check_status import CHECKS_PROCESS, CheckStatus, ShowChecks
 from serfmp.model.members import MemberStatus
-from serfmp.model.registry_requests import HeartbeatAgesRequest
+from serfmp.model.registration_requests import HeartbeatAgesRequest
 from serfmp.model.requests import CoordinateRequest, RoundTripsRequest, WhyRequest
 from serfmp.model.services.registrations import list_heartbeats
 from serfmp.services.causes import for_readers

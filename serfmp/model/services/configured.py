@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from serfmp.errors import UserError
 from serfmp.model.definitions import Registration
 from serfmp.model.services.records import INSTANCES_LIMIT, RECORD_LIMIT, describe_registered, encode_entry
+from serfmp.model.services.registration_rules import CHECKS_LIMIT
 from serfmp.model.services.registrations import parse_registration
-from serfmp.model.services.registry_rules import CHECKS_LIMIT
 from serfmp.model.services.specs import ServiceSpec, parse_service
 from serfmp.text.faults import Fault, FaultsError, at
 

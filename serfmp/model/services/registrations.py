@@ -16,7 +16,7 @@ from serfmp.model.definitions import REGISTERED_PREFIX, RegisteredCheck, Registr
 from serfmp.model.handler_specs import SocketProbe
 from serfmp.model.services.definition_keys import DefinitionKeys, build_definition
 from serfmp.model.services.forms import ConsulService
-from serfmp.model.services.registry_rules import is_any_of
+from serfmp.model.services.registration_rules import is_any_of
 from serfmp.model.services.specs import SHORTEST_PERIOD, CheckSpec, ServiceSpec, allow_warnings, bind_check, read_check
 from serfmp.model.services.texts import describe_heartbeat
 from serfmp.text.faults import Fault, FaultsError, at

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from serfmp.model.definitions import Verdict
-from serfmp.model.registry_requests import HeartbeatAgesRequest
+from serfmp.model.registration_requests import HeartbeatAgesRequest
 from serfmp.model.services.texts import describe_heartbeat
 from serfmp.rollout.node.registered import InstanceHealth
 

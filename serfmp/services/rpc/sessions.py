@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from serfmp.errors import UserError
-from serfmp.model.registry_requests import DeregisterRequest, RegisterRequest
+from serfmp.model.registration_requests import DeregisterRequest, RegisterRequest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

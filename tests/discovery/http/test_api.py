@@ -10,7 +10,7 @@ import pytest
 from serfmp.config.settings import AgentConfig
 from serfmp.discovery.catalog import Catalog
 from serfmp.discovery.http.api import HttpApi
-from serfmp.model import registry_requests as requests
+from serfmp.model import registration_requests as requests
 from serfmp.model.handler_reports import ABSENT, SERF
 from serfmp.model.members import MemberStatus
 from serfmp.model.requests import CoordinateRequest, DrainRequest, RoundTripsRequest

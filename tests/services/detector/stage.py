@@ -2,7 +2,7 @@
 
 from random import Random
 
-from serfmp.model.registry_requests import RegisterRequest
+from serfmp.model.registration_requests import RegisterRequest
 from serfmp.model.services.instances import instances_of
 from serfmp.model.services.registrations import parse_registration
 from tests.simulator.cluster import Cluster

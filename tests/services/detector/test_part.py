@@ -4,7 +4,7 @@ from serfmp.detector.journal import Recovered
 from serfmp.model.core_config import CoreConfig
 from serfmp.model.definitions import NEEDS_REGISTRATION
 from serfmp.model.owned_tags import DRAINS_FILE
-from serfmp.model.registry_requests import DeregisterRequest
+from serfmp.model.registration_requests import DeregisterRequest
 from serfmp.services.detector.part import ServicesPart
 from serfmp.services.detector.saved import CHECKS_FILE, LAST_KNOWN_FILE, REGISTRATIONS_FILE, SavedServices
 from serfmp.values.detector.key_value_store import SavedValues

@@ -4,7 +4,7 @@ from statistics import median
 
 import pytest
 
-from serfmp.model.registry_requests import RegisterRequest
+from serfmp.model.registration_requests import RegisterRequest
 from serfmp.model.services.registrations import parse_registration
 from tests.services.detector.stage import start, states
 

@@ -65,6 +65,6 @@ class HeartbeatAgesRequest(Question[dict[str, float]], frozen=True, tag="heartbe
     """A read-only request for the seconds since each TTL check's last heartbeat. Rollouts use it to verify health."""
 
 
-RegistryRequest = (
+RegistrationRequest = (
     RegisterRequest | DeregisterRequest | AddCheckRequest | RemoveCheckRequest | MaintenanceRequest | HeartbeatRequest
 )

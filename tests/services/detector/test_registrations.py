@@ -14,7 +14,7 @@ from serfmp.model.definitions import (
     Verdict,
 )
 from serfmp.model.owned_tags import LocalService
-from serfmp.model.registry_requests import (
+from serfmp.model.registration_requests import (
     AddCheckRequest,
     DeregisterRequest,
     HeartbeatRequest,
@@ -25,7 +25,7 @@ from serfmp.model.registry_requests import (
 from serfmp.model.requests import DrainRequest, HealthRequest, ShutdownRequest
 from serfmp.model.services.records import INSTANCES_LIMIT, read_record
 from serfmp.model.services.registrations import parse_check, parse_registration
-from serfmp.services.detector.registry import REGISTRATIONS_FILE
+from serfmp.services.detector.registrations import REGISTRATIONS_FILE
 from tests.detector.rig import Rig
 from tests.detector.serf.announcing import of_type
 from tests.services.detector.stage import ask, noise, register, start, states

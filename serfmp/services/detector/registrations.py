@@ -24,12 +24,12 @@ from serfmp.detector.stored_state import StoredState
 from serfmp.detector.swim.context import Context
 from serfmp.detector.swim.timers import NO_TIMER
 from serfmp.errors import UserError
-from serfmp.model import registry_requests as requests
+from serfmp.model import registration_requests as requests
 from serfmp.model.definitions import REGISTERED_PREFIX, REGISTRATIONS_TABLE, RegisteredCheck, Registration, Verdict
 from serfmp.model.requests import HealthRequest, RequestId
 from serfmp.model.rpc_commands import UNKNOWN_CHECK
 from serfmp.model.services.records import RecordedInstance, describe_registered
-from serfmp.model.services.registry_rules import validate_registration
+from serfmp.model.services.registration_rules import validate_registration
 from serfmp.model.services.texts import describe_silence
 from serfmp.services.detector.saved import REGISTRATIONS_FILE, SavedServices
 from serfmp.wire.address import to_text
@@ -48,7 +48,7 @@ class _Deadline(StrEnum):
     """When a service instance is deregistered because its check keeps failing."""
 
 
-class Registry:
+class Registrations:
     """The registrations of the local node."""
 
     def __init__(
@@ -102,8 +102,8 @@ class Registry:
             self._register(service, keeps_checks=False)
         self._finish()
 
-    def request(self, id: RequestId, request: requests.RegistryRequest) -> None:
-        """Apply a registry change, and reply once it is saved (immediately for heartbeats).
+    def request(self, id: RequestId, request: requests.RegistrationRequest) -> None:
+        """Apply a change of a registration, and reply once it is saved (immediately for heartbeats).
 
         An invalid request raises `UserError` and changes nothing.
         """

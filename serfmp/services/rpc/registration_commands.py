@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from serfmp.errors import UserError
 from serfmp.io.rpc.command_group import DETECTOR_TIMEOUT, CommandGroup
-from serfmp.model import registry_requests as requests
+from serfmp.model import registration_requests as requests
 from serfmp.model import rpc_commands as rpc
 from serfmp.model.definitions import Verdict
 from serfmp.model.requests import AnnouncementRequest
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from serfmp.process.log import LimitedLog
 
 
-class RegistryCommands(CommandGroup):
+class RegistrationCommands(CommandGroup):
     """Implements the RPC commands for service registration."""
 
     def __init__(

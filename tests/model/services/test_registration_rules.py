@@ -4,7 +4,7 @@ import pytest
 
 from serfmp.errors import UserError
 from serfmp.model.definitions import MAINTENANCE_PREFIX, RegisteredCheck, Registration, ServiceDefinition
-from serfmp.model.services.registry_rules import CHECKS_LIMIT, validate_registration
+from serfmp.model.services.registration_rules import CHECKS_LIMIT, validate_registration
 
 
 def validate(*checks):
