@@ -122,7 +122,7 @@ def _convert(entry: object, further_checks: list[Fields], warn: Callable[[str], 
             # The checks of such a service appear as one, which has no state until its first result.
             for key in "id", "name", "notes", "initial":
                 check.pop(key, None)
-            check["hold"] = 0  # Consul has no flap damping
+            check["hold"] = 0  # Consul has no hold-down
         service.setdefault("port", False)
     parse_entry(service)
     return service

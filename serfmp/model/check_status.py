@@ -27,7 +27,7 @@ class CheckStatus(msgspec.Struct, frozen=True):
     failures: int = 0
     """Number of failed runs since the last success."""
     held_for: float = 0.0
-    """Remaining seconds for which flap damping holds the service down."""
+    """Remaining seconds for which the service is held down."""
     at: float = 0.0
     """Time of the last result in seconds since the epoch; 0 before the first."""
     seconds: float = 0.0

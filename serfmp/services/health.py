@@ -4,11 +4,11 @@
 * After that, its `fall` and `rise` settings say how many consecutive failures or successes change its state.
 * A rollout can request *extra* runs between the scheduled ones. These can make a check pass, but never make it fail.
 * A service passes while all its checks do.
-* A service that goes down twice within `FLAP_WINDOW` is *damped*: it stays down for `FIRST_DAMPING` seconds. Each
+* A service that goes down twice within `FLAP_WINDOW` is *held down*: it stays down for `FIRST_HOLD_DOWN` seconds. Each
   further failure in the window doubles that time, up to the `hold` setting. This limits gossip and proxy reloads.
 
-Damping is meant for one bad instance among good ones. `serfmp.services.detector.damping` says when past failures are
-forgotten.
+Hold-down is meant for one bad instance among good ones. `serfmp.services.detector.hold_down` says when past failures
+are forgotten.
 """
 
 from collections import deque
@@ -18,14 +18,14 @@ from serfmp.backoff import doubled
 from serfmp.model.services.specs import CheckTiming
 
 FLAP_WINDOW: Final = 600.0
-"""Seconds for which a fall (a change from passing to failing) counts toward flap damping."""
+"""Seconds for which a flap (a change from passing to failing) counts toward hold-down."""
 
-FIRST_DAMPING: Final = 10.0
+FIRST_HOLD_DOWN: Final = 10.0
 
-_FALLS_KEPT: Final = 32
-"""Maximum number of falls (changes from passing to failing) remembered for each service.
+_FLAPS_KEPT: Final = 32
+"""Maximum number of flaps (changes from passing to failing) remembered for each service.
 
-Repeated falls double the flap damping delay, which reaches its limit, `hold`, long before this count.
+Repeated flaps double the hold-down time, which reaches its limit, `hold`, long before this count.
 """
 
 
@@ -88,28 +88,28 @@ class CheckHealth:
 
 
 class ServiceHealth:
-    """The health of one service. Call `update` when `checks` change or the flap damping delay expires."""
+    """The health of one service. Call `update` when `checks` change or the hold-down time expires."""
 
     def __init__(self) -> None:
         self.checks: list[CheckHealth] = []
         self.is_passing: bool | None = None
         """Whether the service passes; None until known. A check added by a reload counts only once it has a result."""
-        self._falls: deque[float] = deque(maxlen=_FALLS_KEPT)
+        self._flaps: deque[float] = deque(maxlen=_FLAPS_KEPT)
         """The recent times at which the service went down, oldest first."""
 
     @property
-    def fell_at(self) -> float | None:
+    def down_since(self) -> float | None:
         """When the service went down. None if it is passing or its failure history was cleared."""
-        return self._falls[-1] if self._falls and not self.is_passing else None
+        return self._flaps[-1] if self._flaps and not self.is_passing else None
 
     def held_for(self, now: float) -> float:
-        """Return the remaining seconds for which flap damping keeps the service down."""
-        if self.is_passing or len(self._falls) <= 1:
+        """Return the remaining seconds for which the service is held down."""
+        if self.is_passing or len(self._flaps) <= 1:
             return 0.0
         longest = max((check.timing.hold for check in self.checks if not check.is_passing), default=0.0)
-        # The first fall is not damped, and the second is damped for `FIRST_DAMPING`.
-        seconds = doubled(FIRST_DAMPING, longest, times=len(self._falls) - 2)
-        return max(0.0, self._falls[-1] + seconds - now)
+        # After the first flap a service is not held down, and after the second for `FIRST_HOLD_DOWN`.
+        seconds = doubled(FIRST_HOLD_DOWN, longest, times=len(self._flaps) - 2)
+        return max(0.0, self._flaps[-1] + seconds - now)
 
     def watches_others(self, now: float) -> bool:
         """Return whether to poll frequently to see if this service is down everywhere else too.
@@ -117,7 +117,7 @@ class ServiceHealth:
         A cluster-wide outage cancels the recovery delay imposed on flapping services. Polling also runs just after any
         failure, when other instances may be about to fail too.
         """
-        return self.fell_at is not None and (now < self.fell_at + FIRST_DAMPING or self.held_for(now) > 0)
+        return self.down_since is not None and (now < self.down_since + FIRST_HOLD_DOWN or self.held_for(now) > 0)
 
     def update(self, now: float) -> None:
         """Recompute the service's health from its checks."""
@@ -129,11 +129,11 @@ class ServiceHealth:
             self.is_passing = True
         elif any(check.has_result and not check.is_passing for check in self.checks):
             if self.is_passing:
-                while self._falls and self._falls[0] <= now - FLAP_WINDOW:
-                    self._falls.popleft()
-                self._falls.append(now)
+                while self._flaps and self._flaps[0] <= now - FLAP_WINDOW:
+                    self._flaps.popleft()
+                self._flaps.append(now)
             self.is_passing = False
 
-    def forget_falls(self) -> None:
-        """End flap damping, and forget the past failures that count toward it."""
-        self._falls.clear()
+    def forget_flaps(self) -> None:
+        """End the hold-down, and forget the past failures that count toward it."""
+        self._flaps.clear()

@@ -81,7 +81,7 @@ def test_a_held_service_is_not_verified_until_its_falls_are_forgotten():
     for second, result in enumerate("+-+-+"):
         record(health, second, second, result)
     assert (health.held_for(4), health.checks[0].is_verified(4)) == (9, False)
-    health.forget_falls()
+    health.forget_flaps()
     record(health, 5, 5, "+")
     assert health.checks[0].is_verified(4)
 
@@ -139,16 +139,16 @@ def test_each_change_has_its_results_and_none_is_later_than_the_hold(seed):
     rise, fall, hold = chance.randint(1, 4), chance.randint(1, 4), chance.choice([0, 15, 120])
     results = "".join(chance.choice("+-") * chance.choice([1, 1, 2, 5, 200]) for _ in range(60))
     found = states(results, rise=rise, fall=fall, hold=hold)
-    fell_at = -hold
+    down_since = -hold
     for now in range(1, len(results)):
         past, change = results[: now + 1], found[now - 1 : now + 1]
         if change[0] == "+":
             assert (change == "+-") == past.endswith("-" * fall)
-            fell_at = now if change == "+-" else fell_at
+            down_since = now if change == "+-" else down_since
         elif change == "-+":
             assert past.endswith("+" * rise)
         else:
-            assert not past.endswith("+" * rise) or now - fell_at < hold
+            assert not past.endswith("+" * rise) or now - down_since < hold
 
 
 def test_the_extra_runs_of_a_rollout_neither_set_a_check_down_nor_keep_it_up():

@@ -7,7 +7,7 @@ import pytest
 from serfmp.events.executors import ShortageError
 from serfmp.events.handlers.results import Result
 from serfmp.events.handlers.runner import Runner
-from serfmp.model.requests import DampingRequest, HealthRequest
+from serfmp.model.requests import HealthRequest, HoldDownRequest
 from serfmp.model.services.configured import parse_services
 from serfmp.services.worker.checks import Checks
 from tests.events.pool_rig import ScriptedChannel, ScriptedChild, ScriptedChildren, ignore
@@ -27,7 +27,7 @@ class Host(VirtualTime):
         self.result, self.starts, self.stops, self.sent, self.excused = PASS, [], [], [], []
         self.child = ScriptedChild(self.loop, 1, None)
         self.channel = ScriptedChannel(self.loop, self.sent, ignore, 0)
-        self.channel.answer = lambda request: (self.excused if isinstance(request, DampingRequest) else None, "")
+        self.channel.answer = lambda request: (self.excused if isinstance(request, HoldDownRequest) else None, "")
         self.runner = Runner(self.child, SimpleNamespace(children=ScriptedChildren(), create=lambda _action: self))
         self.checks = Checks(self.child, self.channel, self.runner, list)
 

@@ -216,10 +216,18 @@ def test_a_hold_needs_another_passing_instance_and_ends_with_undrain(launch, tmp
     other = start("b")
     agent = start("a", join=[other])
     wait_services(agent, "b", web="80")
-    for falls in 1, 2:
-        eventually(lambda falls=falls: agent.log().count("is passing") == falls, 60, "the service passes")
+    for down_since_by_name in 1, 2:
+        eventually(
+            lambda down_since_by_name=down_since_by_name: agent.log().count("is passing") == down_since_by_name,
+            60,
+            "the service passes",
+        )
         (tmp_path / "a").unlink()
-        eventually(lambda falls=falls: agent.log().count("is failing") == falls, 60, "the service fails")
+        eventually(
+            lambda down_since_by_name=down_since_by_name: agent.log().count("is failing") == down_since_by_name,
+            60,
+            "the service fails",
+        )
         (tmp_path / "a").touch()
     assert "holding it down for 10 s" in agent.log()
     if cause == "undrain":

@@ -3,8 +3,8 @@
 import pytest
 
 from serfmp.model.owned_tags import LocalService
-from serfmp.model.requests import DampingRequest, DrainRequest
-from serfmp.services.detector.damping import INSTANCES_PER_STEP
+from serfmp.model.requests import DrainRequest, HoldDownRequest
+from serfmp.services.detector.hold_down import INSTANCES_PER_STEP
 from serfmp.wire.tags import encode_tags
 from tests.detector.rig import Rig
 
@@ -16,7 +16,7 @@ def ask(rig, request):
 
 
 def is_excused(rig, age=0.0):
-    return ask(rig, DampingRequest({"web": age})) == ("web",)
+    return ask(rig, HoldDownRequest({"web": age})) == ("web",)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_a_large_cluster_is_read_in_steps_and_only_once():
     rig.alive("last", meta=encode_tags({"svc.web": "80", "svc.db": "81:down"}, 5))
     for number, is_immediate in enumerate([False, True]):
         rig.take()
-        rig.core.request(("test", 1, number), DampingRequest({"web": 0.0, "db": 0.0}), rig.now)
+        rig.core.request(("test", 1, number), HoldDownRequest({"web": 0.0, "db": 0.0}), rig.now)
         immediate = rig.answers()
         rig.pass_time(0.01)
         assert (bool(immediate), (immediate or rig.answers())[-1].value) == (is_immediate, ("db",))

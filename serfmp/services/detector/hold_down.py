@@ -1,9 +1,9 @@
-"""Decides when to skip flap damping, which keeps a repeatedly failing service marked as down for a while.
+"""Decides when to skip hold-down, which keeps a repeatedly failing service marked as down for a while.
 
-The worker applies damping (`serfmp.services.health`), but this decision needs the detector's member list. A service's
+The worker applies hold-down (`serfmp.services.health`), but this decision needs the detector's member list. A service's
 failure history is cleared in two cases:
 
-* No other instance is usable, on any node. The cause is probably shared, and damping would prolong the outage. With
+* No other instance is usable, on any node. The cause is probably shared, and hold-down would prolong the outage. With
   their histories cleared, the remaining instances are not held down when the first one recovers.
 * The service or its node is drained, or a drain was just requested or ended, so the stop was probably deliberate.
 """
@@ -31,8 +31,8 @@ _Offer = tuple[MemberStatus, bytes, bytes]
 """A member's status, tags and record."""
 
 
-class Damping:
-    """Answers `DampingRequest`: decides which local services are exempt from flap damping."""
+class HoldDown:
+    """Answers `HoldDownRequest`: decides which local services are exempt from hold-down."""
 
     def __init__(self, context: Context, members: Members) -> None:
         self._context = context
@@ -42,11 +42,11 @@ class Damping:
         """The usable services of the other members. The worker asks ten times a second."""
 
     def note_drain_request(self) -> None:
-        """Reset flap damping. Every drain or undrain request does this, even if the node was not drained."""
+        """Reset the hold-down. Every drain or undrain request does this, even if the node was not drained."""
         self._requested_at = self._context.now
 
     async def find_excused(
-        self, fall_ages: Mapping[str, float], names: Mapping[str, str], drains: Collection[Drain]
+        self, flap_ages: Mapping[str, float], names: Mapping[str, str], drains: Collection[Drain]
     ) -> tuple[str, ...]:
         """Return the IDs of failing instances that should not be held down for flapping.
 
@@ -56,14 +56,14 @@ class Damping:
         # A drain with an owner is that of a rollout, which may also restart services that it has not drained.
         is_all_drained = any(drain.owner or not drain.service for drain in drains)
         drained = {drain.service for drain in drains}
-        usable = await self._find_usable({names.get(id, id) for id in fall_ages}, fall_ages)
+        usable = await self._find_usable({names.get(id, id) for id in flap_ages}, flap_ages)
 
         def is_excused(id: str) -> bool:
             service = names.get(id, id)
-            is_deliberate = is_all_drained or service in drained or fall_ages[id] >= since_request
+            is_deliberate = is_all_drained or service in drained or flap_ages[id] >= since_request
             return is_deliberate or service not in usable
 
-        return tuple(filter(is_excused, fall_ages))
+        return tuple(filter(is_excused, flap_ages))
 
     async def _find_usable(self, services: set[str], failing: Collection[str]) -> set[str]:
         """Return those of `services` with a usable instance. Local ones in `failing` never count."""
