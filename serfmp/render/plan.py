@@ -120,7 +120,7 @@ class ShellCommand(NamedTuple):
     withholds_token: bool = False
 
 
-class HeldError(UserError):
+class HeldBackError(UserError):
     """Raised to postpone updating a rendered file, because the agent may not know all members, services or values."""
 
 
@@ -152,7 +152,7 @@ class File(Protocol):
         """Provide the path of a temporary file with this content."""
 
 
-class Draft(NamedTuple):
+class FileUpdate(NamedTuple):
     """A file's old content and its newly rendered content."""
 
     template: Template
@@ -200,14 +200,14 @@ class Schedule:
         """Record the outcome of a render attempt. `error` is None on success."""
         if error is None:
             self._pause = RETRY
-        elif isinstance(error, HeldError):
+        elif isinstance(error, HeldBackError):
             self._retry_at = now + RETRY
         else:
             self._retry_at = now + self._pause
             self._pause = doubled(self._pause, RETRY_LIMIT)
 
 
-def draft(template: Template, file: File, render: Callable[[int], bytes], now: float) -> Draft:
+def render_update(template: Template, file: File, render: Callable[[int], bytes], now: float) -> FileUpdate:
     """Return a file's old and new content, without writing it. Raise `UserError` if reading or rendering fails.
 
     `render(serial)` gets the file's version number, which advances only if the content changes.
@@ -215,13 +215,13 @@ def draft(template: Template, file: File, render: Callable[[int], bytes], now: f
     old, serial = file.read()
     new = render(serial)
     if new == old:
-        return Draft(template, file, old, serial, new, serial)
+        return FileUpdate(template, file, old, serial, new, serial)
     following = max(serial + 1, int(now))
-    return Draft(template, file, old, serial, render(following), following)
+    return FileUpdate(template, file, old, serial, render(following), following)
 
 
-def require_complete_view(item: Draft, view: View) -> None:
-    """Raise `HeldError` if a rendered file may omit members that the agent has yet to discover.
+def require_complete_view(item: FileUpdate, view: View) -> None:
+    """Raise `HeldBackError` if a rendered file may omit members that the agent has yet to discover.
 
     An agent that has just restarted knows only itself. Rendering that view would empty a load balancer.
     """
@@ -230,14 +230,14 @@ def require_complete_view(item: Draft, view: View) -> None:
     if alive < template.min_members:
         verb = "is" if alive == 1 else "are"
         reason = f"{counted(alive, 'member')} {verb} alive, but min_members is {template.min_members}"
-        raise HeldError(f"{path} was not updated: {reason}")
+        raise HeldBackError(f"{path} was not updated: {reason}")
 
     is_early = view.now < view.started + template.join_timeout
     if item.old is None:
         # A first file loses no member. But a new host that has not joined would start its service with no backends.
         if view.is_blank and is_early:
             reason = f"{template.join_timeout:g}s (join_timeout): {NOT_JOINED}"
-            raise HeldError(f"{path} will not be written for up to {reason}")
+            raise HeldBackError(f"{path} will not be written for up to {reason}")
         return
 
     # The agent that the file was made from has seen each missing member go. Holding the file would keep dead backends.
@@ -251,7 +251,7 @@ def require_complete_view(item: Draft, view: View) -> None:
     may_be_found = state.members is None and view.is_unattended and view.is_new and is_early
     shrinks = item.new.count(b"\n") < item.old.count(b"\n") or len(item.new) < len(item.old)
     if may_be_found and shrinks:
-        raise HeldError(f"{path} was not updated: it would shrink, and {JUST_STARTED}")
+        raise HeldBackError(f"{path} was not updated: it would shrink, and {JUST_STARTED}")
 
     if not item.saved_members and _may_lack_members(item.old, item.new, state, view):
         _wait_for_members(item, view)
@@ -270,12 +270,12 @@ def find_saved_members(template: Template, state: RenderState, view: View) -> di
     return {}
 
 
-def require_settled(drafts: Sequence[Draft]) -> None:
-    """Raise `HeldError` if a file that was just updated still has saved members, so that it is rendered again."""
-    for item in drafts:
+def require_settled(updates: Sequence[FileUpdate]) -> None:
+    """Raise `HeldBackError` if a file that was just updated still has saved members, so that it is rendered again."""
+    for item in updates:
         if item.saved_members:
             limit = f"for up to {min(item.template.join_timeout, PARTIAL_WAIT):g}s"
-            raise HeldError(f"{item.file.path} keeps its previous members {limit}: {_NOT_REDISCOVERED}")
+            raise HeldBackError(f"{item.file.path} keeps its previous members {limit}: {_NOT_REDISCOVERED}")
 
 
 def _lacks_members(state: RenderState, view: View) -> bool:
@@ -296,20 +296,22 @@ def _may_lack_members(old: bytes, new: bytes, state: RenderState, view: View) ->
     return len(view.statuses) < 2 and new.count(b"\n") < old.count(b"\n")
 
 
-def _wait_for_members(item: Draft, view: View) -> None:
-    """Postpone the update by raising `HeldError` while the agent may still rediscover missing members."""
+def _wait_for_members(item: FileUpdate, view: View) -> None:
+    """Postpone the update by raising `HeldBackError` while the agent may still rediscover missing members."""
     timeout, state, path = item.template.join_timeout, item.file.state, item.file.path
     if view.must_join:  # not a guess: the agent says so itself
-        raise HeldError(f"{path} was not updated: {NOT_JOINED}; run serfmp doctor to see why")
+        raise HeldBackError(f"{path} was not updated: {NOT_JOINED}; run serfmp doctor to see why")
     # With Serf, `started` is the start of the connection. Each run from cron would begin the wait again.
     since = min(view.started, state.held_since or math.inf) if view.is_joining is None else view.started
     if view.now >= since + timeout:
         return
     if not view.has_joined:
-        raise HeldError(f"{path} will not be updated for up to {timeout:g}s (join_timeout): {NOT_JOINED}")
+        raise HeldBackError(f"{path} will not be updated for up to {timeout:g}s (join_timeout): {NOT_JOINED}")
     # The agent may have joined only a seed that has restarted too, and meet the others a moment later.
     if view.now < _joined_at(state, view) + PARTIAL_WAIT:
-        raise HeldError(f"{path} will not be updated for up to {min(timeout, PARTIAL_WAIT):g}s: {_NOT_REDISCOVERED}")
+        raise HeldBackError(
+            f"{path} will not be updated for up to {min(timeout, PARTIAL_WAIT):g}s: {_NOT_REDISCOVERED}"
+        )
 
 
 def _joined_at(state: RenderState, view: View) -> float:
@@ -317,36 +319,36 @@ def _joined_at(state: RenderState, view: View) -> float:
     return view.now if is_of_former_agent else state.joined_at or view.now
 
 
-def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, bool]:
+def change(updates: Sequence[FileUpdate], view: View) -> Generator[ShellCommand, str, bool]:
     """Update files that share a reload command, and return whether the command ran.
 
     The caller runs each yielded command, and sends back an error message, or "" on success. Raise `UserError` if a
     check, write or reload fails.
     """
     try:
-        for item in drafts:
+        for item in updates:
             require_complete_view(item, view)
-    except HeldError:
-        for item in drafts:  # the files wait together, not one after another
+    except HeldBackError:
+        for item in updates:  # the files wait together, not one after another
             state = item.file.state
             joined_at = _joined_at(state, view) if view.has_joined else None
             item.file.remember(replace(state, held_since=state.held_since or view.now, joined_at=joined_at))
         raise
-    for item in drafts:
+    for item in updates:
         if item.saved_members:
             item.file.remember(replace(item.file.state, joined_at=_joined_at(item.file.state, view)))
-    changed = [item for item in drafts if item.new != item.old]
+    changed = [item for item in updates if item.new != item.old]
     members = frozenset(name for name, status in view.statuses.items() if status == "alive" and name != view.own)
     members |= view.last_known
-    timeout = max(item.template.reload_timeout for item in drafts)
-    withholds_token = any(item.template.withhold_secrets for item in drafts)
-    reload = ShellCommand(drafts[0].template.reload, timeout, withholds_token=withholds_token)
-    must_reload = bool(reload.text and (changed or any(item.file.state.is_owed for item in drafts)))
+    timeout = max(item.template.reload_timeout for item in updates)
+    withholds_token = any(item.template.withhold_secrets for item in updates)
+    reload = ShellCommand(updates[0].template.reload, timeout, withholds_token=withholds_token)
+    must_reload = bool(reload.text and (changed or any(item.file.state.is_owed for item in updates)))
     if changed or must_reload:  # a killed renderer may have left files that it had not checked together
-        yield from _Installation(members, is_owed=must_reload).run(drafts)
+        yield from _Installation(members, is_owed=must_reload).run(updates)
     if must_reload and (failure := (yield reload)):
-        yield from _undo(drafts, reload, failure)
-    for item in drafts:
+        yield from _undo(updates, reload, failure)
+    for item in updates:
         state = replace(item.file.state, serial=item.serial, is_owed=False)
         if not item.saved_members:  # otherwise the wait continues, for the same members
             usable = state.usable if view.usable is None else view.usable
@@ -355,7 +357,7 @@ def change(drafts: Sequence[Draft], view: View) -> Generator[ShellCommand, str, 
             state = replace(state, members=members, usable=usable, saved=state.saved if is_same else dict(view.saved))
             state = replace(state, started=view.started, held_since=None, joined_at=None)
         item.file.remember(state)
-    for item in drafts:
+    for item in updates:
         if item.new == item.old and not item.file.has_rights(item.template):
             item.file.write(item.new, item.template)
         elif item.new != item.old and item.old is not None and item.template.backup:
@@ -373,15 +375,15 @@ class _Installation:
     def __init__(self, members: frozenset[str], *, is_owed: bool) -> None:
         self._members = members
         self._is_owed = is_owed
-        self._written: list[tuple[Draft, RenderState]] = []
+        self._written: list[tuple[FileUpdate, RenderState]] = []
         """The files written so far, each with its previous saved state, in case they must be restored."""
         self._results: dict[str, str] = {}
         """Cached results of check commands by path: an error, or "". Writing another file invalidates them."""
 
-    def run(self, drafts: Sequence[Draft]) -> Generator[ShellCommand, str, None]:
+    def run(self, updates: Sequence[FileUpdate]) -> Generator[ShellCommand, str, None]:
         """Write the files, yielding check commands for the caller to run. On failure, undo and raise `UserError`."""
         try:
-            yield from self._check_and_write(drafts)
+            yield from self._check_and_write(updates)
         except UserError:
             self._take_back()
             raise
@@ -390,8 +392,8 @@ class _Installation:
                 self._take_back()
             raise
 
-    def _check_and_write(self, drafts: Sequence[Draft]) -> Generator[ShellCommand, str, None]:
-        changed = [item for item in drafts if item.new != item.old]
+    def _check_and_write(self, updates: Sequence[FileUpdate]) -> Generator[ShellCommand, str, None]:
+        changed = [item for item in updates if item.new != item.old]
         for item in changed:
             if not item.template.check:
                 self._write(item)
@@ -409,11 +411,11 @@ class _Installation:
         for item in refused:  # several may need each other, as a frontend and its renamed backend do
             self._write(item)
         # This includes unchanged files: a wrong map makes haproxy refuse its unchanged configuration.
-        for item in drafts:
+        for item in updates:
             if item.template.check:
                 yield from self._require_check(item)
 
-    def _check(self, item: Draft) -> Generator[ShellCommand, str, str]:
+    def _check(self, item: FileUpdate) -> Generator[ShellCommand, str, str]:
         """Run the check command on a file's new content. Return the error message, or "" on success.
 
         The result is cached until another file in the same update is written.
@@ -425,14 +427,14 @@ class _Installation:
                 results[item.file.path] = yield command
         return results[item.file.path]
 
-    def _require_check(self, item: Draft) -> Generator[ShellCommand, str, None]:
+    def _require_check(self, item: FileUpdate) -> Generator[ShellCommand, str, None]:
         if failure := (yield from self._check(item)):
             subject = (
                 "checking it against the service's new files" if item.new == item.old else "the check on the new file"
             )
             raise UserError(f"{item.file.path} was not updated: {subject} {failure}")
 
-    def _write(self, item: Draft) -> None:
+    def _write(self, item: FileUpdate) -> None:
         """Write a rendered file, and save the state needed to roll it back.
 
         Either the old or the new content may end up in use, so the saved member list covers both.
@@ -465,24 +467,24 @@ class _Installation:
             item.file.remember(state)
 
 
-def _restore(drafts: Sequence[Draft]) -> list[Draft]:
+def _restore(updates: Sequence[FileUpdate]) -> list[FileUpdate]:
     """Restore the previous content of the changed files that existed before, and return their drafts."""
-    restored = [item for item in drafts if item.old is not None and item.old != item.new]
+    restored = [item for item in updates if item.old is not None and item.old != item.new]
     for item in restored:
         item.file.write(item.old or b"", item.template)
         item.file.remember(replace(item.file.state, serial=item.old_serial))
     return restored
 
 
-def _undo(drafts: Sequence[Draft], reload: ShellCommand, failure: str) -> Generator[ShellCommand, str, None]:
+def _undo(updates: Sequence[FileUpdate], reload: ShellCommand, failure: str) -> Generator[ShellCommand, str, None]:
     """After a failed reload, restore any previous files and reload again. Always raise `UserError`."""
-    text = f"{', '.join(item.file.path for item in drafts)}: the reload {failure}"
-    restored = _restore(drafts)
+    text = f"{', '.join(item.file.path for item in updates)}: the reload {failure}"
+    restored = _restore(updates)
     if not restored:
         raise UserError(text)
     second = yield reload
     if not second:
-        for item in drafts:
+        for item in updates:
             item.file.remember(replace(item.file.state, is_owed=False))
     files = "file was" if len(restored) == 1 else "files were"
     result = f"the next reload {second}" if second else "the service was reloaded"

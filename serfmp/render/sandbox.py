@@ -28,7 +28,7 @@ from serfmp.errors import UserError
 from serfmp.render import common_filters, escapes, filters
 from serfmp.render.filters import EntryMap, Node, RoundTrip, ServiceMap, ServiceNode, TextMap
 from serfmp.render.lazy_list import LazyList
-from serfmp.render.plan import HeldError
+from serfmp.render.plan import HeldBackError
 
 SELF: Final = "_self"
 """The internal name for the template variable `self`, which Jinja reserves."""
@@ -50,8 +50,8 @@ class _Undefined(jinja2.StrictUndefined):
     __repr__ = jinja2.StrictUndefined.__str__
 
 
-class _Held(_Undefined):
-    """A placeholder for data that the agent may lack. Using it raises `HeldError`, even with the `default` filter."""
+class _HeldBack(_Undefined):
+    """Stands for data that the agent may lack. Using it raises `HeldBackError`, even with the `default` filter."""
 
     __slots__ = ()
 
@@ -71,8 +71,8 @@ class _LazyContext(jinja2.runtime.Context):
         if found is missing and key in self.environment.lazy:
             try:
                 return self.environment.lazy[key]()
-            except HeldError as error:
-                return _Held(str(error), exc=HeldError)  # type: ignore[arg-type]  # Jinja raises any class
+            except HeldBackError as error:
+                return _HeldBack(str(error), exc=HeldBackError)  # type: ignore[arg-type]  # Jinja raises any class
             except UserError as error:
                 return _Undefined(str(error))
         return found
@@ -168,7 +168,7 @@ def _lacks(obj: object, name: object) -> TypeGuard[Node]:
 def _guard(name: str, function: Callable[..., object]) -> Callable[..., object]:
     """Wrap a filter so that it rejects undefined values, and returns a `LazyList` instead of a generator."""
     position = 1 if hasattr(function, "jinja_pass_arg") else 0  # Jinja passes its context before the value
-    refused = _Held if name in _DEFAULT_FILTERS else _Undefined
+    refused = _HeldBack if name in _DEFAULT_FILTERS else _Undefined
 
     @wraps(function)
     def guarded(*arguments: Any, **keywords: Any) -> object:

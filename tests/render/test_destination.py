@@ -8,7 +8,7 @@ import pytest
 from serfmp.config.template import Template
 from serfmp.errors import UserError
 from serfmp.render.destination import Destination, LockedError
-from serfmp.render.plan import RenderState, View, change, draft
+from serfmp.render.plan import RenderState, View, change, render_update
 from serfmp.system.posix.commands import with_argument
 
 needs_root = pytest.mark.root
@@ -20,7 +20,9 @@ def update(path, content, **fields):
     try:
         file.open()
         render = content if callable(content) else lambda _serial: content
-        steps = change([draft(template, file, render, 1000.0)], View(1000.0, "own", {"own": "alive"}, 1.0, False))
+        steps = change(
+            [render_update(template, file, render, 1000.0)], View(1000.0, "own", {"own": "alive"}, 1.0, False)
+        )
         command = next(steps)
         while True:
             seen.append((command.text, oct(os.stat(command.path or path).st_mode)[-3:]))  # noqa: PTH116

@@ -8,7 +8,7 @@ import pytest
 from serfmp.config.template import LineEnds
 from serfmp.errors import UserError
 from serfmp.render.filters import Node, StatusText, TextMap
-from serfmp.render.plan import HeldError
+from serfmp.render.plan import HeldBackError
 from serfmp.render.sandbox import Sandbox
 from serfmp.render.templates import Source
 
@@ -215,9 +215,9 @@ def test_a_template_changes_nothing_for_the_next_rendering(tmp_path: Path) -> No
 )
 def test_no_default_replaces_values_that_the_agent_may_lack(tmp_path: Path, use: str) -> None:
     def read_values() -> TextMap:
-        raise HeldError("not compared yet")
+        raise HeldBackError("not compared yet")
 
-    with pytest.raises(HeldError, match="not compared yet"):
+    with pytest.raises(HeldBackError, match="not compared yet"):
         compiled(tmp_path, f"{{{{ {use} }}}}").render(NODES, "a", 0, read_values)
 
 
