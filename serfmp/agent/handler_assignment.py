@@ -78,6 +78,6 @@ class HandlerAssignment:
 
 def _shares_worker(spec: HandlerSpec) -> bool:
     kinds = {None, EventKind.QUERY, EventKind.VALUE}
-    if spec.queue.order is Order.AGENT or spec.run.shares_host:
+    if spec.queue.order is Order.AGENT or spec.run.shares_process:
         return True
     return any(pattern.kind in kinds for pattern in spec.patterns)

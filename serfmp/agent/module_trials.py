@@ -64,7 +64,7 @@ class ModuleTrials:
     def complete(self, spec: HandlerSpec) -> HandlerSpec:
         """Return a copy of a configured handler or check with the module's settings filled in."""
         policy = self._resolve_paths(self.settings.complete(spec.run))
-        policy = structs.replace(policy, shares_host=self._shares_host(spec))
+        policy = structs.replace(policy, shares_process=self._shares_process(spec))
         return structs.replace(spec, run=policy)
 
     def parse(self, entry: dict[str, object], function: str) -> HandlerSpec:
@@ -73,7 +73,7 @@ class ModuleTrials:
         if isinstance(directory := merged.get("cwd"), str):  # before the parser looks for it
             merged["cwd"] = os.path.join(self._base, directory)
         spec = parse_object(merged)
-        policy = structs.replace(self._resolve_paths(spec.run), shares_host=self._shares_host(spec))
+        policy = structs.replace(self._resolve_paths(spec.run), shares_process=self._shares_process(spec))
         return structs.replace(spec, action=PythonCall(self.settings.module, function), run=policy)
 
     def start_search(self) -> TrialImport:
@@ -128,7 +128,7 @@ class ModuleTrials:
             for error in report.errors:
                 yield f"{error} (using the environment and working directory of '{spec.title}'{advice})"
 
-    def _shares_host(self, spec: HandlerSpec) -> bool:
+    def _shares_process(self, spec: HandlerSpec) -> bool:
         # Checks (no patterns) never share a process: waiting behind a long call would mark the service down.
         return self.settings.shared_host and bool(spec.patterns)
 

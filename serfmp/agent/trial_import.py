@@ -14,7 +14,7 @@ from serfmp.model.run_policy import NO_LIMITS, Limits
 from serfmp.system.children import interpreter_command
 from serfmp.system.commands import require_directory_and_program
 from serfmp.system.scripts import Spawner, open_channel
-from serfmp.wire.host_protocol import VERSION
+from serfmp.wire.handler_protocol import VERSION
 
 
 class Surroundings(msgspec.Struct, frozen=True):

@@ -210,7 +210,7 @@ class ServiceChange(Event):
     def __post_init__(self, connect: Callable[[], serfmp.client.Client] | None) -> None:
         Event.__post_init__(self, connect)
         for name in ("before", "after"):
-            # A host gets the instances as tuples.
+            # A handler process gets the instances as tuples.
             instances = [one if isinstance(one, Instance) else _make_instance(*one) for one in getattr(self, name)]
             object.__setattr__(self, name, tuple(sorted(instances, key=_identify)))
 

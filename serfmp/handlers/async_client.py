@@ -16,7 +16,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-class HostClient(AsyncClient):
+class ProcessClient(AsyncClient):
     """An `AsyncClient` that connects on its first request, because the `async_client` property cannot await."""
 
     async def _restore_connection(self) -> None:
@@ -28,7 +28,7 @@ class HostClient(AsyncClient):
         # Not with `create_task`: background tasks share the connection, so it must outlive a call that fails.
         return asyncio.Task(outside_calls(self._try_to_connect()))
 
-    async def __aenter__(self) -> HostClient:  # noqa: PYI034  the class has no subclasses
+    async def __aenter__(self) -> ProcessClient:  # noqa: PYI034  the class has no subclasses
         return self
 
     async def __aexit__(self, *_: object) -> None:

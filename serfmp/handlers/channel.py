@@ -1,4 +1,4 @@
-"""A handler process's socket to its worker, for calls, replies and log records (`serfmp.wire.host_protocol`)."""
+"""A handler process's socket to its worker, for calls, replies and log records (`serfmp.wire.handler_protocol`)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from serfmp.system.host_socket import IS_SOCKET
-from serfmp.wire.host_protocol import BODY_SIZE, HEADER, LENGTH, LOG, MAGIC, PART, REPLY
+from serfmp.wire.handler_protocol import BODY_SIZE, HEADER, LENGTH, LOG, MAGIC, PART, REPLY
 
 
 def take_socket() -> int:

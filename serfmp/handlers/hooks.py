@@ -1,4 +1,4 @@
-"""Decorators for hooks that run when a handler process (host) starts, when it exits, and around each call.
+"""Decorators for hooks that run when a handler process starts, when it exits, and around each call.
 
 The process imports one module, and runs all hooks declared during that import, whichever file they are in.
 """

@@ -24,7 +24,7 @@ from serfmp.handlers.loading import Code
 from serfmp.handlers.mark_report import report_marks
 from serfmp.handlers.tracebacks import describe_exception
 from serfmp.system.children import end_with
-from serfmp.wire.host_protocol import VERSION
+from serfmp.wire.handler_protocol import VERSION
 
 _DECORATORS: Final = ("on", "query", "rollout", "user_event", "key", "value", "service_change")
 

@@ -31,7 +31,7 @@ from serfmp.handlers.arguments import (
     freeze_tags,
 )
 from serfmp.handlers.marks import find_mark
-from serfmp.handlers.testing_host import StandInHost
+from serfmp.handlers.testing_process import EmulatedProcess
 from serfmp.model.handler_specs import Pattern
 from serfmp.text.faults import Fault, FaultsError, faults_of
 
@@ -53,7 +53,7 @@ _EventT = TypeVar("_EventT", bound=Event)
 
 _STATUSES = {"join": "alive", "update": "alive", "leave": "left", "failed": "failed", "reap": "failed"}
 
-_host = StandInHost()
+_process = EmulatedProcess()
 
 
 class _Context(TypedDict, total=False):
@@ -71,22 +71,22 @@ def call(handler: Callable[[_EventT], object], event: _EventT) -> bytes | None:
     would reject its options, or if its filters do not match the event. Unlike in an agent, a `rollout` handler also
     accepts a plain query.
     """
-    return _host.call(handler, _admit(handler, event)) or None
+    return _process.call(handler, _admit(handler, event)) or None
 
 
 async def call_async(handler: Callable[[_EventT], object], event: _EventT) -> bytes | None:
     """Call a handler like `call`, but on the running event loop of an `async` test."""
-    return await _host.call_async(handler, _admit(handler, event)) or None
+    return await _process.call_async(handler, _admit(handler, event)) or None
 
 
 def end_host() -> None:
     """Run the `host_end` hooks, and cancel leftover background tasks. The next handler call reruns `host_start`."""
-    _host.end()
+    _process.end()
 
 
 async def end_host_async() -> None:
     """Run the `host_end` hooks on the event loop of an `async` test. The next handler call runs `host_start` again."""
-    await _host.end_async()
+    await _process.end_async()
 
 
 def _admit(handler: Callable[[_EventT], object], event: _EventT) -> _EventT:

@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Collection
 from typing import Final
 
-# ruff: noqa: PTH120  pathlib would add 0.7 MB to each host
+# ruff: noqa: PTH120  pathlib would add 0.7 MB to each handler process
 
 _HIDDEN: Final = (os.path.dirname(__file__) + os.sep, "<frozen importlib", importlib.__file__)
 
@@ -25,7 +25,7 @@ def describe_exception(error: BaseException) -> traceback.TracebackException:
     """Return the traceback of an exception, without the frames of this package and of the import system."""
     described = traceback.TracebackException.from_exception(error)
     frames = [frame for frame in described.stack if not frame.filename.startswith(_HIDDEN)]
-    # The frames of the event loop and of the context managers through which the host has reached the function.
+    # The frames of the event loop and of the context managers that lead to the function.
     machinery = (_STANDARD_LIBRARY + "asyncio" + os.sep, _STANDARD_LIBRARY + "contextlib.py")
     while frames and frames[0].filename.startswith(machinery):
         del frames[0]

@@ -5,8 +5,8 @@ call as their parent. For example, if an earlier call started a server, the serv
 earlier call. The fork server and the resource tracker of `multiprocessing` serve all calls, so they count as part of
 the host.
 
-Windows has no signal that asks a program to end. There, `terminate_host` kills the handler process with all its
-subprocesses, and `list_programs` returns an empty list.
+Windows has no signal that asks a program to end. There, `terminate_handler_process` kills the handler process with all
+its subprocesses, and `list_programs` returns an empty list.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ if sys.platform == "win32":
         """Return False: a handler's subprocesses are not tracked individually on Windows."""
         return False
 
-    def terminate_host(host: Group, /) -> str:
+    def terminate_handler_process(host: Group, /) -> str:
         """Kill the handler process (`host`) and its subprocesses. Return "killed" for the log; "" if none was left."""
         return host.terminate()
 
@@ -150,7 +150,7 @@ else:
             return os.getpgid(program.pid) == program.group and _describe(program.pid) is not None
         return False
 
-    def terminate_host(host: Group, /) -> str:
+    def terminate_handler_process(host: Group, /) -> str:
         """Send SIGTERM to only the handler process, which must not have been reaped. Return the signal's name."""
         with suppress(OSError):
             os.kill(host.pid, signal.SIGTERM)

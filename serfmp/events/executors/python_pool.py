@@ -334,4 +334,4 @@ def _capacity(spec: HandlerSpec) -> int:
     """Return the maximum number of processes for a handler. A health check needs one per service that uses it."""
     if not spec.patterns:
         return SLOTS
-    return 1 if spec.run.shares_host else spec.queue.concurrency
+    return 1 if spec.run.shares_process else spec.queue.concurrency

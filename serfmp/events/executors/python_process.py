@@ -34,14 +34,14 @@ from serfmp.system.programs import (
     is_running,
     list_programs,
     signal_programs,
-    terminate_host,
+    terminate_handler_process,
     to_moment,
 )
 from serfmp.system.script_types import READ_SIZE
 from serfmp.system.scripts import Group, Output, open_channel
 from serfmp.system.survivors import is_protected
-from serfmp.wire import host_protocol as protocol
-from serfmp.wire.host_protocol import HAS_TASKS, HAS_THREADS, HEADER, IS_LAST, WAS_INTERRUPTED
+from serfmp.wire import handler_protocol as protocol
+from serfmp.wire.handler_protocol import HAS_TASKS, HAS_THREADS, HEADER, IS_LAST, WAS_INTERRUPTED
 
 if TYPE_CHECKING:
     from serfmp.model.run_policy import RunPolicy
@@ -211,9 +211,11 @@ class HandlerProcess:
             started = interruption.programs = list(filter(interruption.includes, programs))
             # A process pool that loses a worker is broken for all later calls.
             breaks_pool = any(program.is_worker for program in started)
-            interruption.keeps_process = self._policy.shares_host or (len(started) < len(programs) and not breaks_pool)
+            interruption.keeps_process = self._policy.shares_process or (
+                len(started) < len(programs) and not breaks_pool
+            )
             # The handler process first: otherwise the function could see its program end, and go on to its next step.
-            self._log_signal(interruption, terminate_host(self.group))
+            self._log_signal(interruption, terminate_handler_process(self.group))
             signal_programs(started, kills=False)
             self._kills_at = self._loop.clock() + grace if started else self._kills_at
         self._loop.call_later(grace, partial(self._end_grace, self._interruption))
@@ -229,7 +231,7 @@ class HandlerProcess:
             return
         if self.is_starting:
             self._on_reply = None
-            terminate_host(self.group)
+            terminate_handler_process(self.group)
         self.is_retired = True
         self.is_idle = self.is_starting = False
         # Only this direction, because `host_end` hooks may log.

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 
-class HostLoop:
+class ProcessLoop:
     """The asyncio event loop of a handler process. Call its methods only from the main thread."""
 
     def __init__(self, channel: Channel) -> None:

@@ -96,7 +96,7 @@ def test_an_agent_imports_code_for_functions_only_if_it_has_some(launch, tmp_pat
         assert run_command(agent, "handlers", "run", name).returncode == 0
     agent.leave()
     agent.wait_exit(60)
-    for module in ("agent.python_modules", "events.executors.python", "wire.host_protocol"):
+    for module in ("agent.python_modules", "events.executors.python", "wire.handler_protocol"):
         assert (f"serfmp.{module}" in agent.errors()) == has_functions
     assert "serfmp.handlers" not in agent.errors()
 

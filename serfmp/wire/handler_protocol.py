@@ -1,9 +1,9 @@
-"""The protocol between a worker and a *host*, the process that runs Python handlers.
+"""The protocol between a worker and a *handler process*, which runs Python handlers.
 
 The worker sends a `Setup`, then one `Call` at a time. Each is a `marshal`-encoded tuple with a `LENGTH` prefix,
-so that a host needs no library to read it.
+so that a handler process needs no library to read it.
 
-The host answers the setup and each call with a `REPLY`. `PART` and `LOG` may come before it, and `LOG` also between
+The process answers the setup and each call with a `REPLY`. `PART` and `LOG` may come before it, and `LOG` also between
 calls. Each message consists of a `HEADER`, an optional error text and a body, sent in a single write: threads and
 forked processes of a handler share the socket. Users' code can write to it too, so the worker decodes nothing but the
 header.

@@ -1,4 +1,4 @@
-"""Emulates a handler process (host) inside a test: it runs hooks, and keeps one event loop for all calls.
+"""Emulates a handler process inside a test: it runs hooks, and keeps one event loop for all calls.
 
 A background thread runs the loop between calls. During a call the test's thread runs it, so that handlers can use
 thread-bound objects created on import, such as sqlite3 connections. For the same reason, blocking code runs in the
@@ -24,7 +24,7 @@ from serfmp.handlers.tasks import Scope, cancel_other_tasks, new_loop, track_tas
 _T = TypeVar("_T")
 
 
-class StandInHost:
+class EmulatedProcess:
     """An emulated handler process, which keeps its event loop and hook state between calls."""
 
     def __init__(self) -> None:

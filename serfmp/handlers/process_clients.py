@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from serfmp.client import AsyncClient, Client
-    from serfmp.handlers.async_client import HostClient
+    from serfmp.handlers.async_client import ProcessClient
 
 
-class HostClients:
+class ProcessClients:
     """Creates RPC clients on first use, to avoid importing the client library needlessly."""
 
     def __init__(self, address: str, token: str) -> None:
@@ -27,7 +27,7 @@ class HostClients:
         self._token = token
         self._blocking: dict[tuple[int, int], Client] = {}
         """The blocking clients, by process and thread."""
-        self._asynchronous: dict[tuple[int, AbstractEventLoop | None], HostClient] = {}
+        self._asynchronous: dict[tuple[int, AbstractEventLoop | None], ProcessClient] = {}
         """The asyncio clients, by process and event loop."""
 
     def connect(self, *, is_async: bool = False) -> Client | AsyncClient:
@@ -50,7 +50,7 @@ class HostClients:
         return client
 
     def _connect_async(self) -> AsyncClient:
-        from serfmp.handlers.async_client import HostClient, running_loop
+        from serfmp.handlers.async_client import ProcessClient, running_loop
 
         owner = os.getpid(), running_loop()
         client = self._asynchronous.get(owner)
@@ -59,7 +59,7 @@ class HostClients:
             for pid, loop in self._asynchronous.copy():
                 if loop is not None and loop.is_closed():
                     self._asynchronous.pop((pid, loop), None)
-            client = self._asynchronous[owner] = HostClient(self._address, **self._options())
+            client = self._asynchronous[owner] = ProcessClient(self._address, **self._options())
         return client
 
     def _options(self) -> dict[str, Any]:
