@@ -89,10 +89,10 @@ class Staleness(StrEnum):
     """The agent may be on the minority side of a network partition."""
 
 
-class Claim(Enum):
+class Statement(Enum):
     """A statement, such as "no such service", that an agent with stale data could get wrong.
 
-    A false claim is worse than an error, because it makes clients discard working servers.
+    A false statement is worse than an error, because it makes clients discard working servers.
     """
 
     ALL_MEMBERS = auto()
@@ -156,16 +156,16 @@ _COLUMNS: Final = (
 )
 _CONDITIONS: Final = {
     #                            none   new    joining missing fetching cut off
-    Claim.ALL_MEMBERS:          (_YES,  _YES,  _NO,    _NO,    _YES,    _YES),
-    Claim.ALL_SERVICES:         (_YES,  _YES,  _LISTS, _LISTS, _LISTS,  _YES),
-    Claim.NO_MEMBER:            (_YES,  _NO,   _NO,    _NO,    _YES,    _YES),
-    Claim.NO_DNS_NAME:          (_YES,  _NO,   _NO,    _NO,    _NO,     _NO),
-    Claim.NO_INSTANCE:          (_YES,  _NO,   _NO,    _NO,    _NO,     _LISTS),
-    Claim.NONE_USABLE:          (_YES,  _YES,  _NO,    _NO,    _NO,     _NO),
-    Claim.TEMPLATE_NO_INSTANCE: (_YES,  _NO,   _NO,    _NO,    _NO,     _BOTH),
-    Claim.HANDLER_NO_INSTANCE:  (_YES,  _NO,   _NO,    _NO,    _NO,     _HALF),
-    Claim.HANDLER_NONE_USABLE:  (_YES,  _YES,  _NO,    _NO,    _NO,     _HALF),
-    Claim.HANDLER_LOST_IS_DOWN: (_YES,  _YES,  _HALF,  _HALF,  _HALF,   _HALF),
+    Statement.ALL_MEMBERS:          (_YES,  _YES,  _NO,    _NO,    _YES,    _YES),
+    Statement.ALL_SERVICES:         (_YES,  _YES,  _LISTS, _LISTS, _LISTS,  _YES),
+    Statement.NO_MEMBER:            (_YES,  _NO,   _NO,    _NO,    _YES,    _YES),
+    Statement.NO_DNS_NAME:          (_YES,  _NO,   _NO,    _NO,    _NO,     _NO),
+    Statement.NO_INSTANCE:          (_YES,  _NO,   _NO,    _NO,    _NO,     _LISTS),
+    Statement.NONE_USABLE:          (_YES,  _YES,  _NO,    _NO,    _NO,     _NO),
+    Statement.TEMPLATE_NO_INSTANCE: (_YES,  _NO,   _NO,    _NO,    _NO,     _BOTH),
+    Statement.HANDLER_NO_INSTANCE:  (_YES,  _NO,   _NO,    _NO,    _NO,     _HALF),
+    Statement.HANDLER_NONE_USABLE:  (_YES,  _YES,  _NO,    _NO,    _NO,     _HALF),
+    Statement.HANDLER_LOST_IS_DOWN: (_YES,  _YES,  _HALF,  _HALF,  _HALF,   _HALF),
 }  # fmt: skip
 
 
@@ -192,8 +192,8 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
     It has no seed to wait for, and no previous member contacted it in time.
     """
 
-    def allows(self, claim: Claim) -> bool:
-        """Return whether the agent's view is complete enough to assert `claim`."""
+    def allows(self, statement: Statement) -> bool:
+        """Return whether the agent's view is complete enough to assert `statement`."""
         has_half = not self.is_outnumbered
         is_met = {
             _YES: True,
@@ -202,17 +202,17 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
             _HALF: has_half,
             _BOTH: self.has_last_known and has_half,
         }
-        return is_met[_CONDITIONS[claim][_COLUMNS.index(self.staleness)]]
+        return is_met[_CONDITIONS[statement][_COLUMNS.index(self.staleness)]]
 
     def rate(self, availability: Availability) -> Freshness:
         """Return the freshness of an answer about one service."""
         has_evidence = {
             Availability.USABLE: True,
             # The partition itself may fail the check of this instance, while the lost instances work.
-            Availability.DOWN: self.allows(Claim.NONE_USABLE),
+            Availability.DOWN: self.allows(Statement.NONE_USABLE),
             # The service was down before the partition. An error would make clients keep all other services, too.
-            Availability.UNREACHABLE: self.allows(Claim.NONE_USABLE) or self.allows(Claim.NO_INSTANCE),
-            Availability.ABSENT: self.allows(Claim.NO_INSTANCE),
+            Availability.UNREACHABLE: self.allows(Statement.NONE_USABLE) or self.allows(Statement.NO_INSTANCE),
+            Availability.ABSENT: self.allows(Statement.NO_INSTANCE),
         }
         return self._rate(has_evidence=has_evidence[availability])
 
@@ -222,7 +222,7 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
         A new agent's empty list is trusted, because the cluster may have no other nodes.
         """
         denies_all = availability is Availability.ABSENT and self.staleness is not Staleness.NEW
-        return self._rate(has_evidence=self.allows(Claim.NO_INSTANCE if denies_all else Claim.ALL_SERVICES))
+        return self._rate(has_evidence=self.allows(Statement.NO_INSTANCE if denies_all else Statement.ALL_SERVICES))
 
     def _rate(self, *, has_evidence: bool) -> Freshness:
         if not has_evidence:
@@ -236,8 +236,8 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def knows_members(self) -> bool:
-        """Whether the agent has its cluster's member list (`Claim.ALL_MEMBERS`)."""
-        return self.allows(Claim.ALL_MEMBERS)
+        """Whether the agent has its cluster's member list (`Statement.ALL_MEMBERS`)."""
+        return self.allows(Statement.ALL_MEMBERS)
 
 
 class StoreStaleness(msgspec.Struct, frozen=True, array_like=True):

@@ -10,7 +10,7 @@ from serfmp.model.events import ServiceInstances
 from serfmp.model.members import Member
 from serfmp.model.services.answers import InstanceMap, assemble
 from serfmp.model.services.instances import Instance, ServiceState, instance_map, instances_of
-from serfmp.model.stale_view import Claim, Completeness, LostMember
+from serfmp.model.stale_view import Completeness, LostMember, Statement
 from serfmp.wire.errors import WireError
 
 
@@ -79,7 +79,7 @@ class ServiceIndex:
         During a partition, instances on failed members keep their last known state. To allow failover, pass
         `is_for_template=False`: they are then marked unreachable, unless this agent is on the smaller side.
         """
-        with_last_known = is_for_template or not completeness.allows(Claim.HANDLER_LOST_IS_DOWN)
+        with_last_known = is_for_template or not completeness.allows(Statement.HANDLER_LOST_IS_DOWN)
         lost = [(self._lost[one.node], one) for one in self._last_known.by_service.get(service, {}).values()]
         known = self._known.by_service.get(service, {}).values()
         found = assemble(known, [(row, one) for row, one in lost if with_last_known or row.is_fresh])
@@ -87,10 +87,10 @@ class ServiceIndex:
         for one in gone:
             found.setdefault((one.node, one.id), msgspec.structs.replace(one, state=ServiceState.UNREACHABLE))
         if is_for_template:
-            claim = Claim.NONE_USABLE if found else Claim.TEMPLATE_NO_INSTANCE
+            statement = Statement.NONE_USABLE if found else Statement.TEMPLATE_NO_INSTANCE
         else:
-            claim = Claim.HANDLER_NONE_USABLE if found else Claim.HANDLER_NO_INSTANCE
-        if not (gone or any(one.state.is_usable for one in found.values()) or completeness.allows(claim)):
+            statement = Statement.HANDLER_NONE_USABLE if found else Statement.HANDLER_NO_INSTANCE
+        if not (gone or any(one.state.is_usable for one in found.values()) or completeness.allows(statement)):
             return None
         instances = [found[key] for key in sorted(found)]
         return tuple((one.node, one.address, one.port, one.state.value, one.id, _details(one)) for one in instances)

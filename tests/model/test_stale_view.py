@@ -9,12 +9,12 @@ from serfmp.model.stale_view import (
     GRACE,
     NEW_TIME,
     Availability,
-    Claim,
     Completeness,
     Facts,
     LossTracker,
     LostMember,
     Staleness,
+    Statement,
     StoreStaleness,
     describe_refusal,
     describe_unsynchronized,
@@ -149,15 +149,17 @@ def test_the_advice_after_a_loss_of_members_is_not_force():
 @pytest.mark.parametrize("doubt", Staleness)
 def test_only_a_sure_agent_denies_any_name_and_a_new_one_those_that_it_knows(doubt):
     allows = Completeness(doubt).allows
-    assert allows(Claim.NO_INSTANCE) == all(map(allows, Claim)) == (doubt is Staleness.NONE)
-    assert allows(Claim.NONE_USABLE) == (doubt in {Staleness.NONE, Staleness.NEW})
+    assert allows(Statement.NO_INSTANCE) == all(map(allows, Statement)) == (doubt is Staleness.NONE)
+    assert allows(Statement.NONE_USABLE) == (doubt in {Staleness.NONE, Staleness.NEW})
 
 
-@pytest.mark.parametrize("claim", [claim for claim in Claim if claim.name.startswith(("HANDLER", "TEMPLATE"))])
+@pytest.mark.parametrize(
+    "claim", [statement for statement in Statement if statement.name.startswith(("HANDLER", "TEMPLATE"))]
+)
 @pytest.mark.parametrize("is_outnumbered", [False, True])
-def test_a_minority_tells_handlers_of_an_outage_only_if_it_is_exactly_half(claim, is_outnumbered):
+def test_a_minority_tells_handlers_of_an_outage_only_if_it_is_exactly_half(statement, is_outnumbered):
     assert (
-        Completeness(Staleness.PARTITIONED, has_last_known=True, is_outnumbered=is_outnumbered).allows(claim)
+        Completeness(Staleness.PARTITIONED, has_last_known=True, is_outnumbered=is_outnumbered).allows(statement)
         != is_outnumbered
     )
 

@@ -14,7 +14,7 @@ from serfmp.discovery.listings import Listing
 from serfmp.errors import RemoteError, suggestion
 from serfmp.io.http_messages import HttpResponse
 from serfmp.model.services.definition_rules import NAME_RULE, is_offered_name
-from serfmp.model.stale_view import Claim
+from serfmp.model.stale_view import Statement
 from serfmp.text.escaping import json_text, visible
 
 JSON: Final = "application/json"
@@ -88,13 +88,13 @@ def validate_service_name(name: str) -> str:
 
 def require_known(catalog: Catalog, *, is_known: bool = True) -> None:
     """Raise `RequestError` (503) if a lookup found nothing and the agent does not have the cluster's member list."""
-    if not is_known and not catalog.completeness.allows(Claim.NO_MEMBER):
+    if not is_known and not catalog.completeness.allows(Statement.NO_MEMBER):
         raise _stale_view_error(catalog)
 
 
 def require_members(catalog: Catalog) -> None:
     """Raise `RequestError` (503) if the agent is still joining, or finding its members after a restart."""
-    if not catalog.completeness.allows(Claim.ALL_MEMBERS):
+    if not catalog.completeness.allows(Statement.ALL_MEMBERS):
         raise _stale_view_error(catalog)
 
 
@@ -103,7 +103,7 @@ def require_all_services(catalog: Catalog) -> None:
 
     Clients would treat any omitted service as deleted.
     """
-    if not catalog.completeness.allows(Claim.ALL_SERVICES):
+    if not catalog.completeness.allows(Statement.ALL_SERVICES):
         raise _stale_view_error(catalog)
 
 

@@ -22,7 +22,7 @@ from serfmp.model.handler_reports import ABSENT, SERF
 from serfmp.model.handler_runs import State
 from serfmp.model.members import MemberStatus
 from serfmp.model.services.instances import ServiceState, instance_map
-from serfmp.model.stale_view import Claim
+from serfmp.model.stale_view import Statement
 
 if TYPE_CHECKING:
     from serfmp.discovery.catalog import Catalog
@@ -60,7 +60,7 @@ class OverviewRoute:
     def answer(self, request: HttpRequest, _rest: str) -> HttpResponse:
         """Return the overview. Its verdict says so if the agent's view may be stale."""
         QueryOptions(request.query, ())
-        return json_response(self._describe(may_ask=self._catalog.completeness.allows(Claim.ALL_MEMBERS)))
+        return json_response(self._describe(may_ask=self._catalog.completeness.allows(Statement.ALL_MEMBERS)))
 
     def first_event(self) -> bytes:
         """Return the overview as a server-sent event, without asking any member. It saves a new page one request."""

@@ -7,7 +7,7 @@ from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest
 from serfmp.model.services.answers import find_last_known
 from serfmp.model.services.instances import ServiceState, instances_of
-from serfmp.model.stale_view import COMPLETENESS_TABLE, GRACE, LOST_TABLE, NEW_TIME, Claim, Staleness
+from serfmp.model.stale_view import COMPLETENESS_TABLE, GRACE, LOST_TABLE, NEW_TIME, Staleness, Statement
 from serfmp.wire.snapshot import SnapshotState
 from tests.harness.tiers import long, long_after
 from tests.simulator.cluster import Cluster
@@ -125,7 +125,7 @@ def test_a_restart_changes_no_answer_and_then_only_empty_services_keep_their_lis
     site.restart(site.others)
     assert (site.answer("web"), site.answer("db")) == ({"balancer", "n0", "n1"}, {"n2"})
     site.cluster.run(GRACE + 1)
-    assert (site.answer("web"), site.answer("db"), site.completeness.allows(Claim.ALL_SERVICES)) == (
+    assert (site.answer("web"), site.answer("db"), site.completeness.allows(Statement.ALL_SERVICES)) == (
         {"balancer"},
         {"n2"},
         True,
@@ -224,7 +224,7 @@ def test_an_agent_whose_seeds_never_answer_stays_in_doubt():
     site.balancer.files.clear()
     site.restart(seeds=(site.others[0].endpoint[0],))
     site.cluster.run(3600)
-    assert (site.completeness.staleness, site.completeness.allows(Claim.ALL_SERVICES)) == (Staleness.JOINING, False)
+    assert (site.completeness.staleness, site.completeness.allows(Statement.ALL_SERVICES)) == (Staleness.JOINING, False)
 
 
 @pytest.mark.parametrize("seed", long_after(1, range(3)))
