@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from serfmp.errors import UserError
 from serfmp.rollout.driver import procedures, rollback
 from serfmp.rollout.planning import RolloutOptions
-from tests.sim.test_rollout_histories import compile_without_rule, remove_rule
+from tests.scenarios.test_rollout_histories import compile_without_rule, remove_rule
 from tests.simulator.invariants import BrokenError
 from tests.simulator.rollbacks import RollbackHistory
 from tests.simulator.rollouts import main

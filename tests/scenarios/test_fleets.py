@@ -8,7 +8,7 @@ import pytest
 from serfmp.rollout.capacity import judge
 from serfmp.rollout.driver import procedures
 from serfmp.rollout.node.catch_up import CatchUp
-from tests.sim.test_rollout_histories import compile_without_rule, remove_rule
+from tests.scenarios.test_rollout_histories import compile_without_rule, remove_rule
 from tests.simulator.fleets import FleetHistory
 from tests.simulator.invariants import BrokenError
 from tests.simulator.rollouts import main

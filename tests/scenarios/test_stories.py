@@ -1,6 +1,7 @@
 """The whole stories of some histories of the explorer, so that a change of behavior shows as a diff.
 
-After an intended change, run `.venv/bin/python -m tests.sim.test_stories`, and review `git diff tests/data/stories`.
+After an intended change, run `.venv/bin/python -m tests.scenarios.test_stories`, and review `git diff
+tests/data/stories`.
 """
 
 from pathlib import Path
