@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from enum import Enum, StrEnum, auto
+from enum import Enum, Flag, StrEnum, auto
 from typing import Final
 
 import msgspec
@@ -139,34 +139,45 @@ class Availability(StrEnum):
     """The lookup found no instances."""
 
 
-_YES, _NO, _LISTS, _HALF, _BOTH = range(5)
-"""The conditions under which an agent may give a definite answer, such as "no such service".
+class _Needs(Flag):
+    """What an agent needs in order to make a `Statement`."""
 
-`_YES` means always, and `_NO` never. With `_LISTS`, the agent must remember the services of unreachable members. With
-`_HALF`, it must reach at least half of the peak cluster size. `_BOTH` requires both.
-"""
+    NOTHING = 0
+    LAST_KNOWN = auto()
+    """It remembers the services of the unreachable members."""
+    HALF_OF_PEAK = auto()
+    """It reaches at least half of the peak cluster size."""
 
-_COLUMNS: Final = (
-    Staleness.NONE,
-    Staleness.NEW,
-    Staleness.JOINING,
-    Staleness.MISSING,
-    Staleness.FETCHING,
-    Staleness.PARTITIONED,
-)
-_CONDITIONS: Final = {
-    #                            none   new    joining missing fetching cut off
-    Statement.ALL_MEMBERS:          (_YES,  _YES,  _NO,    _NO,    _YES,    _YES),
-    Statement.ALL_SERVICES:         (_YES,  _YES,  _LISTS, _LISTS, _LISTS,  _YES),
-    Statement.NO_MEMBER:            (_YES,  _NO,   _NO,    _NO,    _YES,    _YES),
-    Statement.NO_DNS_NAME:          (_YES,  _NO,   _NO,    _NO,    _NO,     _NO),
-    Statement.NO_INSTANCE:          (_YES,  _NO,   _NO,    _NO,    _NO,     _LISTS),
-    Statement.NONE_USABLE:          (_YES,  _YES,  _NO,    _NO,    _NO,     _NO),
-    Statement.TEMPLATE_NO_INSTANCE: (_YES,  _NO,   _NO,    _NO,    _NO,     _BOTH),
-    Statement.HANDLER_NO_INSTANCE:  (_YES,  _NO,   _NO,    _NO,    _NO,     _HALF),
-    Statement.HANDLER_NONE_USABLE:  (_YES,  _YES,  _NO,    _NO,    _NO,     _HALF),
-    Statement.HANDLER_LOST_IS_DOWN: (_YES,  _YES,  _HALF,  _HALF,  _HALF,   _HALF),
-}  # fmt: skip
+
+_NEEDS: Final[Mapping[Statement, Mapping[Staleness, _Needs]]] = {
+    Statement.ALL_MEMBERS: {
+        Staleness.NEW: _Needs.NOTHING,
+        Staleness.FETCHING: _Needs.NOTHING,
+        Staleness.PARTITIONED: _Needs.NOTHING,
+    },
+    Statement.ALL_SERVICES: {
+        Staleness.NEW: _Needs.NOTHING,
+        Staleness.JOINING: _Needs.LAST_KNOWN,
+        Staleness.MISSING: _Needs.LAST_KNOWN,
+        Staleness.FETCHING: _Needs.LAST_KNOWN,
+        Staleness.PARTITIONED: _Needs.NOTHING,
+    },
+    Statement.NO_MEMBER: {Staleness.FETCHING: _Needs.NOTHING, Staleness.PARTITIONED: _Needs.NOTHING},
+    Statement.NO_DNS_NAME: {},
+    Statement.NO_INSTANCE: {Staleness.PARTITIONED: _Needs.LAST_KNOWN},
+    Statement.NONE_USABLE: {Staleness.NEW: _Needs.NOTHING},
+    Statement.TEMPLATE_NO_INSTANCE: {Staleness.PARTITIONED: _Needs.LAST_KNOWN | _Needs.HALF_OF_PEAK},
+    Statement.HANDLER_NO_INSTANCE: {Staleness.PARTITIONED: _Needs.HALF_OF_PEAK},
+    Statement.HANDLER_NONE_USABLE: {Staleness.NEW: _Needs.NOTHING, Staleness.PARTITIONED: _Needs.HALF_OF_PEAK},
+    Statement.HANDLER_LOST_IS_DOWN: {
+        Staleness.NEW: _Needs.NOTHING,
+        Staleness.JOINING: _Needs.HALF_OF_PEAK,
+        Staleness.MISSING: _Needs.HALF_OF_PEAK,
+        Staleness.FETCHING: _Needs.HALF_OF_PEAK,
+        Staleness.PARTITIONED: _Needs.HALF_OF_PEAK,
+    },
+}
+"""With which stale views an agent may make each statement. With the others it must not."""
 
 
 class Completeness(msgspec.Struct, frozen=True, array_like=True):
@@ -194,15 +205,12 @@ class Completeness(msgspec.Struct, frozen=True, array_like=True):
 
     def allows(self, statement: Statement) -> bool:
         """Return whether the agent's view is complete enough to assert `statement`."""
-        has_half = not self.is_outnumbered
-        is_met = {
-            _YES: True,
-            _NO: False,
-            _LISTS: self.has_last_known,
-            _HALF: has_half,
-            _BOTH: self.has_last_known and has_half,
-        }
-        return is_met[_CONDITIONS[statement][_COLUMNS.index(self.staleness)]]
+        if self.staleness is Staleness.NONE:
+            return True
+        needs = _NEEDS[statement].get(self.staleness)
+        if needs is None or (_Needs.LAST_KNOWN in needs and not self.has_last_known):
+            return False
+        return not (_Needs.HALF_OF_PEAK in needs and self.is_outnumbered)
 
     def rate(self, availability: Availability) -> Freshness:
         """Return the freshness of an answer about one service."""
