@@ -51,7 +51,7 @@ class AgentStats:
         self.client_ca_digest = serf.get("rpc_client_ca_digest", "")
 
     @property
-    def doubt_kind(self) -> Staleness:
+    def staleness(self) -> Staleness:
         """Why the agent's view may be stale. `doubt` says it in words."""
         from serfmp.model.stale_view import Staleness  # imports msgspec, which plain commands do without
 
@@ -62,7 +62,7 @@ class AgentStats:
         """Whether the agent has just started without seeds, and knows no peers."""
         from serfmp.model.stale_view import Staleness
 
-        return self.doubt_kind is Staleness.NEW
+        return self.staleness is Staleness.NEW
 
     @property
     def awaits_values(self) -> bool:

@@ -138,7 +138,7 @@ def test_only_less_than_half_is_outnumbered_and_stays_so_during_the_grace(lost, 
     ],
 )
 def test_commands_read_the_published_doubt_and_serf_has_none(stats, expected):
-    assert AgentStats({"serf": stats}).doubt_kind is expected
+    assert AgentStats({"serf": stats}).staleness is expected
 
 
 def test_the_advice_after_a_loss_of_members_is_not_force():
