@@ -22,13 +22,14 @@ All times are seconds on the same monotonic clock.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from enum import Enum, Flag, StrEnum, auto
 from typing import Final
 
 import msgspec
 
 from serfmp.model.members import Member
+from serfmp.model.staleness import Staleness
 from serfmp.text.plurals import counted, first_few
 
 COMPLETENESS_TABLE: Final = "completeness"
@@ -71,22 +72,6 @@ NOT_JOINED: Final = "the agent has not joined its cluster"
 """The message that describes `Staleness.JOINING`."""
 
 _NAMES_SHOWN: Final = 3
-
-
-class Staleness(StrEnum):
-    """Why an agent's view of the cluster may be stale."""
-
-    NONE = ""
-    NEW = "new"
-    """The agent just started and knows no peers. It serves lookups, but never reports "not found"."""
-    JOINING = "joining"
-    """The agent has seeds, or members from before a restart, and has reached none of them."""
-    MISSING = "missing"
-    """The agent just restarted, and has not reached all members that were alive before."""
-    FETCHING = "fetching"
-    """The agent just learned of members whose service records it has not fetched yet."""
-    PARTITIONED = "cut-off"
-    """The agent may be on the minority side of a network partition."""
 
 
 class Statement(Enum):

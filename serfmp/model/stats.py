@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from serfmp.model.stale_view import Staleness
+from serfmp.model.staleness import Staleness
 
 
 class AgentStats:
@@ -53,15 +51,11 @@ class AgentStats:
     @property
     def staleness(self) -> Staleness:
         """Why the agent's view may be stale. `doubt` says it in words."""
-        from serfmp.model.stale_view import Staleness  # imports msgspec, which plain commands do without
-
         return next((kind for kind in Staleness if kind == self._serf.get("doubt_kind")), Staleness.NONE)
 
     @property
     def is_new(self) -> bool:
         """Whether the agent has just started without seeds, and knows no peers."""
-        from serfmp.model.stale_view import Staleness
-
         return self.staleness is Staleness.NEW
 
     @property

@@ -13,7 +13,6 @@ from serfmp.model.stale_view import (
     Facts,
     LossTracker,
     LostMember,
-    Staleness,
     Statement,
     StoreStaleness,
     describe_refusal,
@@ -21,6 +20,7 @@ from serfmp.model.stale_view import (
     judge,
     judge_values,
 )
+from serfmp.model.staleness import Staleness
 from serfmp.model.stats import AgentStats
 
 TIMEOUT = 600.0
@@ -64,9 +64,9 @@ def test_an_agent_is_new_until_its_first_exchange(uptime, facts, expected):
     assert doubt(peak_without(alive=1), 0.0, **{"uptime": uptime, "has_exchanged": False} | facts) is expected
 
 
-@pytest.mark.parametrize(("failed", "alive", "is_sure"), [(0, 1, True), (1, 1, False), (1, 2, True), (2, 2, False)])
-def test_half_of_the_peak_is_a_minority(failed, alive, is_sure):
-    assert (doubt(peak_without(*"abc"[:failed], alive=alive), 0.0) is Staleness.NONE) == is_sure
+@pytest.mark.parametrize(("failed", "alive", "is_current"), [(0, 1, True), (1, 1, False), (1, 2, True), (2, 2, False)])
+def test_half_of_the_peak_is_a_minority(failed, alive, is_current):
+    assert (doubt(peak_without(*"abc"[:failed], alive=alive), 0.0) is Staleness.NONE) == is_current
 
 
 def test_an_agent_that_no_member_answers_is_a_minority_from_its_first_loss():
@@ -104,7 +104,7 @@ def test_the_peak_is_the_highest_number_of_members_that_were_alive_together(seed
 
 
 @pytest.mark.parametrize(
-    ("completeness", "has_stored", "living", "failed", "is_sure"),
+    ("completeness", "has_stored", "living", "failed", "is_current"),
     [
         (Completeness(), False, 0, 0, True),
         (Completeness(), True, 1, 0, False),
@@ -114,10 +114,12 @@ def test_the_peak_is_the_highest_number_of_members_that_were_alive_together(seed
         (Completeness(Staleness.JOINING, "no join"), True, 0, 0, False),
     ],
 )
-def test_values_need_a_comparison_unless_no_member_can_have_others(completeness, has_stored, living, failed, is_sure):
+def test_values_need_a_comparison_unless_no_member_can_have_others(
+    completeness, has_stored, living, failed, is_current
+):
     assert (
         not judge_values(completeness, is_partial=not has_stored, living_peers=living, failed_peers=failed)
-    ) == is_sure
+    ) == is_current
 
 
 @pytest.mark.parametrize(("lost", "alive", "is_outnumbered"), [("a", 1, False), ("ab", 2, False), ("ab", 1, True)])
@@ -154,7 +156,7 @@ def test_only_a_sure_agent_denies_any_name_and_a_new_one_those_that_it_knows(dou
 
 
 @pytest.mark.parametrize(
-    "claim", [statement for statement in Statement if statement.name.startswith(("HANDLER", "TEMPLATE"))]
+    "statement", [statement for statement in Statement if statement.name.startswith(("HANDLER", "TEMPLATE"))]
 )
 @pytest.mark.parametrize("is_outnumbered", [False, True])
 def test_a_minority_tells_handlers_of_an_outage_only_if_it_is_exactly_half(statement, is_outnumbered):

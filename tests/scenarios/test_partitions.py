@@ -7,7 +7,8 @@ import pytest
 
 from serfmp.detector.effects import MemberChanged, RowChanged
 from serfmp.model.members import MemberStatus
-from serfmp.model.stale_view import COMPLETENESS_TABLE, Staleness
+from serfmp.model.stale_view import COMPLETENESS_TABLE
+from serfmp.model.staleness import Staleness
 from tests.harness.tiers import long, release, soak
 from tests.simulator.large_cluster import LargeCluster
 from tests.simulator.network import Conditions

@@ -1,4 +1,4 @@
-"""Histories of retained values hold their invariants, and notice each rule that is removed."""
+"""Histories of the key-value store hold their invariants, and notice each rule that is removed."""
 
 import importlib
 import inspect
@@ -39,11 +39,11 @@ RULES = {
         "if True",
         "Evidence",
     ),
-    "an agent that has not joined is unsure": (
+    "an agent that has not joined has a stale view": (
         "initial_sync",
         "InitialSync",
-        "self._doubts.completeness,",
-        "type(self._doubts.completeness)(),",
+        "self._stale_view.completeness,",
+        "type(self._stale_view.completeness)(),",
         "Evidence",
     ),
     "failed members count": ("confirmations", "Confirmations", "(self._peers.failed,", "((),", "Majority"),
@@ -64,7 +64,7 @@ RULES = {
         "Durability|Confirmation",
     ),
     "a repeated request writes nothing": ("writes", "ValueWrites", "if id in self._answered", "if False", "Once"),
-    "the journal has the map": ("retained", "RetainedValues", "saved.value.values()", "()", "Order|Durability"),
+    "the journal has the map": ("key_value_store", "KeyValueStore", "saved.value.values()", "()", "Order|Durability"),
     "only stored writes are confirmed": (
         "confirmations",
         "Confirmations",

@@ -10,7 +10,8 @@ from serfmp.model.members import Member, MemberStatus
 from serfmp.model.services.answers import find_last_known
 from serfmp.model.services.instances import instances_of
 from serfmp.model.services.records import RecordedInstance, make_record
-from serfmp.model.stale_view import Completeness, LostMember, Staleness
+from serfmp.model.stale_view import Completeness, LostMember
+from serfmp.model.staleness import Staleness
 from serfmp.services.index import ServiceIndex
 from tests.harness.tiers import long_after
 

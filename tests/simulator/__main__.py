@@ -34,7 +34,7 @@ def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     mode.add_argument("-seed", "--seed", type=int, help="run the random history of this seed, and print its story")
     mode.add_argument("-seeds", "--seeds", type=int, help="number of random histories")
     mode.add_argument("-calm", "--calm", type=int, help="number of calm runs, with one incident at a time")
-    mode.add_argument("-values", "--values", type=int, help="number of random histories of retained values")
+    mode.add_argument("-values", "--values", type=int, help="number of random histories of the key-value store")
     mode.add_argument("-table", "--table", action="store_true", help="measure all figures")
     mode.add_argument(
         "-operations",

@@ -144,7 +144,7 @@ class StuckFleet:
         self.pass_time(5)
 
     @property
-    def kept(self) -> DesiredRelease | None:
+    def desired(self) -> DesiredRelease | None:
         """The release that hosts should run, if one was stored."""
         return self.balancer.releases.get(NAME)
 
@@ -165,8 +165,8 @@ class StuckFleet:
 
     def _spread(self) -> None:
         for host in self.hosts.values():
-            if self.kept and host.is_up and host.releases.get(NAME) != self.kept:
-                host.receive_release(self.kept)
+            if self.desired and host.is_up and host.releases.get(NAME) != self.desired:
+                host.receive_release(self.desired)
         self.world.scheduler.after(1.0, self._spread)
 
     # --- commands -----------------------------------------------------------------------------------------------------
@@ -181,8 +181,8 @@ class StuckFleet:
 
     def roll_back(self, payload: bytes = GOOD, *, kill: bool = False, **given: Any) -> RolloutProgress:
         """Begin a rollback. Raise `UserError` if the options are invalid."""
-        options = rollback.make_options(given, self.kept, self.world.members())
-        return self._launch(rollback.convert(self._plan(NAME, payload, options), given, self.kept), kill=kill)
+        options = rollback.make_options(given, self.desired, self.world.members())
+        return self._launch(rollback.convert(self._plan(NAME, payload, options), given, self.desired), kill=kill)
 
     def resume(self, plan: RolloutPlan) -> RolloutProgress:
         """Simulate `serfmp rollout -resume`."""

@@ -35,9 +35,9 @@ from serfmp.model.stale_view import (
     Facts,
     LossTracker,
     LostMember,
-    Staleness,
     judge,
 )
+from serfmp.model.staleness import Staleness
 from serfmp.services.detector.saved import LAST_KNOWN_FILE, SavedServices
 from serfmp.text.plurals import counted
 from serfmp.wire.msgpack_raw import flag, integer, items, pack, raw, read_value, real, text

@@ -9,7 +9,8 @@ from serfmp.discovery.consul.routes import STATES_PERIOD
 from serfmp.discovery.http.answers import RequestError
 from serfmp.io.http_messages import Wait
 from serfmp.model.members import MemberStatus
-from serfmp.model.stale_view import Completeness, LostMember, Staleness
+from serfmp.model.stale_view import Completeness, LostMember
+from serfmp.model.staleness import Staleness
 from tests.discovery.catalogs import Reader, make_member, offer
 from tests.harness.tiers import long_after
 

@@ -17,7 +17,7 @@ def ran(payload, previous=b"", *, is_rejected=False):
 
 
 @pytest.mark.parametrize(
-    ("kept", "runs", "suggested"),
+    ("desired", "runs", "suggested"),
     [
         (None, [ran(b"bad")], []),
         (V1, [], [b"v1"]),

@@ -214,7 +214,7 @@ def test_a_target_that_a_resume_has_skipped_catches_up_only_if_it_is_rebuilt(is_
 def test_a_host_with_old_values_waits_until_it_has_compared_them():
     operator = deployed()
     late = operator.add("c")
-    late.is_sure, late.healthy_at = False, math.inf
+    late.is_current, late.healthy_at = False, math.inf
     operator.spread()
     pass_time(operator, 60)
     assert operator.lacking() == {"c": ("waiting", "is waiting because it has not compared its values")}

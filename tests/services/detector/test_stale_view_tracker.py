@@ -7,7 +7,8 @@ from serfmp.model.members import MemberStatus
 from serfmp.model.requests import ForceLeaveRequest
 from serfmp.model.services.answers import find_last_known
 from serfmp.model.services.instances import ServiceState, instances_of
-from serfmp.model.stale_view import COMPLETENESS_TABLE, GRACE, LOST_TABLE, NEW_TIME, Staleness, Statement
+from serfmp.model.stale_view import COMPLETENESS_TABLE, GRACE, LOST_TABLE, NEW_TIME, Statement
+from serfmp.model.staleness import Staleness
 from serfmp.wire.snapshot import SnapshotState
 from tests.harness.tiers import long, long_after
 from tests.simulator.cluster import Cluster

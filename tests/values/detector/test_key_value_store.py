@@ -1,4 +1,4 @@
-"""Requests and messages of retained values, in simulated clusters."""
+"""Requests and messages of the key-value store, in simulated clusters."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What handlers of retained values get, and the option `response_limit`, in real agents."""
+"""What handlers of the key-value store get, and the option `response_limit`, in real agents."""
 
 import json
 import os
