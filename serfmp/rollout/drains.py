@@ -12,7 +12,7 @@ from typing import Final
 
 from serfmp.errors import UserError
 from serfmp.model.services.instances import ServiceState
-from serfmp.rollout.capacity import VERSION_TAG, Start, find_substitutes, judge
+from serfmp.rollout.capacity import VERSION_TAG, Start, find_interrupted, find_substitutes, judge
 from serfmp.rollout.cluster import ClusterView
 from serfmp.rollout.texts import names
 
@@ -32,14 +32,13 @@ def plan_default(
 
     `tagged` has the members that match -tag. Clients may select by those tags too, as in `role=primary`.
     """
-    substitutes = {node: find_substitutes(view, node, only) for node in targets}
-    states = {
-        state for service in set[str]().union(*substitutes.values()) for state in view.instances[service].values()
-    }
+    deployed = {service for node in targets for service in find_interrupted(view, node, only)}
+    states = {state for service in deployed for state in view.instances[service].values()}
     # A question would hold up the repair of a service that is in trouble.
     may_ask &= states.isdisjoint({ServiceState.FAILING, ServiceState.DRAINING})
     drain, listed = 0.0, dict.fromkeys(targets, "")
-    for node, services in substitutes.items():
+    for node in targets:
+        services = find_substitutes(view, node, only)  # for all targets at once, they would take a gigabyte
         has_peers = any(len(view.instances[service]) > 1 for service in services)
         drain = DEPLOY_DRAIN if has_peers else drain
         for service, alike in services.items():

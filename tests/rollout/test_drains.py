@@ -37,6 +37,12 @@ def test_a_host_with_peers_but_no_substitute_needs_a_choice():
         plan(*ZONES)
 
 
+@pytest.mark.parametrize("tag", ["v{}", "1.{}.0", "release=202{}", "sha-{}a2b3c4"])
+def test_a_canary_that_was_left_with_another_version_needs_no_choice(tag):
+    hosts = host("a", web=tag.format(2)), host("b", web=tag.format(1)), host("c", web=tag.format(1))
+    assert plan(*hosts).listed == ("", "", "")
+
+
 def test_the_only_host_that_matches_a_tag_filter_needs_a_choice():
     members = host("a", role="primary", web=""), host("b", role="replica", web=""), host("c", role="replica", web="")
     with pytest.raises(UserError, match=r"^a has the only instance of web that matches -tag,.*-drain=0$"):
