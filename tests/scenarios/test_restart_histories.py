@@ -149,6 +149,19 @@ def test_an_event_survives_if_all_hosts_restart_and_only_the_last_one_has_it():
     assert (list(history.ran.values()), history.reported.total()) == ([[0]] * 3, 0)
 
 
+def test_a_new_host_has_not_missed_the_events_that_the_cluster_had_forgotten_before_it_came():
+    history = History(1)
+    for host in (history.sender, *history.hosts):
+        host.running_core.serf.events.clock.witness(40)
+    history.send(1)
+    history.cluster.run(2)
+    host = history.hosts[0]
+    history.stop(host)
+    history.start(host)
+    history.finish()
+    assert (history.ran[host], history.reported[host]) == ([0], 0)
+
+
 def test_a_host_that_has_booted_learns_the_names_of_the_events_that_it_skips():
     history = History(1, delay=0.1)
     host = history.hosts[0]
