@@ -5,4 +5,4 @@ This module imports nothing, because `serfmp members` must start fast.
 PYTEST_DONT_REWRITE: otherwise pytest warns if a program imports serfmp before pytest loads `serfmp.testing.plugin`.
 """
 
-__version__ = "2.0.0"
+__version__ = "3.0.0"
