@@ -91,7 +91,7 @@ def test_the_index_lists_every_page() -> None:
 
 def test_pages_for_users_do_not_link_into_the_internals() -> None:
     """Only the lists for contributors in the README and the index do."""
-    pages = [page for page in PAGES if "internals" not in page.parts and page.name != "CONTRIBUTING.md"]
+    pages = [page for page in PAGES if "internals/" not in relative(page) and page.name != "CONTRIBUTING.md"]
     texts = {relative(page): read_prose(page) for page in pages}
     texts["README.md"] = texts["README.md"].partition("- Contribute:")[0]
     texts["docs/README.md"] = texts["docs/README.md"].partition("## Internals")[0]
