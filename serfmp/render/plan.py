@@ -74,7 +74,7 @@ class View(NamedTuple):
     usable: frozenset[str] | None = None
     """The services with a usable instance; None if the view may be stale, or no template has read the services."""
     saved: Mapping[str, SavedMember] = {}
-    """The other members that are alive or stale, to save with each file."""
+    """The other members that are alive or last known, to save with each file."""
 
     @property
     def has_joined(self) -> bool:

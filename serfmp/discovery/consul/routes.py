@@ -117,7 +117,7 @@ class ConsulRoutes:
         def select() -> list[CatalogNode | Listing]:
             listings = catalog.select(None)
             hosts = {one.node: one.host for one in listings}
-            # A lost member replaces the failed member, whose check would make the stale instances look unhealthy.
+            # A lost member replaces the failed member, whose check would make its instances look unhealthy.
             hosts |= {one.node: one.host for one in listings if one.lost}
             # As in `objects.health_fields`, the check of a node that has only tags comes last.
             first = [hosts.pop(node) for node in dict.fromkeys(one.node for one in listings if one.details)]

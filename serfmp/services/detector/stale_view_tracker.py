@@ -273,7 +273,7 @@ class StaleViewTracker:
             self._log()
 
     def _log(self) -> None:
-        """Log when service lookups start or stop falling back to stale data. Stay quiet just after a restart."""
+        """Log when service lookups start or stop using last known instances. Stay quiet just after a restart."""
         context, rows = self._context, self.last_known_members
         context.gauge("serfmp.services.remembered", len(rows))
         is_keeping = bool(rows) and context.now >= self._started + GRACE
