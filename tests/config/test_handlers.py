@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from serfmp.config.handlers import parse_handlers
 from serfmp.errors import UserError
@@ -186,3 +187,8 @@ def test_wrong_values_do_not_hide_wrong_combinations() -> None:
 @pytest.mark.parametrize(("nice", "stored"), [(None, "e20a690f0611"), (10, "e20a690f0611"), (0, "e7825aea75ec")])
 def test_a_handler_keeps_the_identity_under_which_released_versions_stored_its_runs(nice, stored) -> None:
     assert parse_handlers([{"on": ["value"], "run": "x", "nice": nice}])[0].identity == stored
+
+
+def test_a_python_handler_that_shares_its_process_keeps_its_released_identity() -> None:
+    (spec,) = parse_handlers([{"on": ["value"], "python": "app.py:apply"}])
+    assert replace(spec, run=replace(spec.run, shares_process=True)).identity == "b333930ae581"
