@@ -1,4 +1,4 @@
-"""The page says what the commands say about a troubled cluster, and each command that it advises works as typed.
+"""The web UI says what the commands say about a troubled cluster, and each command that it advises works as typed.
 
 The pictures of each state on a phone are in the test's temporary directory.
 """
@@ -30,7 +30,7 @@ PATIENT = {"suspicion_mult": 100}
 
 
 class Operator:
-    """Looks at the page on a phone, and types commands."""
+    """Looks at the web UI on a phone, and types commands."""
 
     def __init__(self, fleet, tab, http):
         self.fleet, self.tab, self.page, self.http = fleet, tab, tab.page, http
@@ -45,7 +45,7 @@ class Operator:
         return json.loads(done.stdout)
 
     def type(self, purpose, on=OWN, before=lambda: None):
-        """Type the command that the page advises for a purpose. `before` is called after reading it."""
+        """Type the command that the web UI advises for a purpose. `before` is called after reading it."""
         program, *words = shlex.split(self.page.locator(".advice li", has_text=purpose).locator("code").inner_text())
         assert program == "serfmp"
         before()

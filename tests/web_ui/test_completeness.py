@@ -1,4 +1,4 @@
-"""The page hides nothing that it knows, and says what it does not know."""
+"""The web UI hides nothing that it knows, and says what it does not know."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The page of a lone agent: its token, its loss and return, empty views, and long tables."""
+"""The web UI of a lone agent: its token, its loss and return, empty views, and long tables."""
 
 import itertools
 import json
@@ -41,6 +41,17 @@ def test_a_lost_agent_is_reported_and_regained(open_tab, launch, loopback):
     expect(page.locator("#notice")).to_contain_text("Reconnected")
     expect(page.locator("tbody td:first-child")).to_have_text(["two"])
     assert tab.requests.count(tab.url) == 1
+
+
+def test_last_known_instances_are_named_in_tabs_from_before_and_during_a_partition(open_tab, launch, loopback):
+    http, web = loopback.endpoint(), launch.serfmp("web1", tags={"svc.web": "80"})
+    launch.serfmp("balancer", extra=[f"-http-addr={http}"], join=[web])
+    before = open_tab(http, tolerated="503").show("members")
+    expect(before.locator("tbody")).to_contain_text("web1")
+    web.kill()
+    expect(before.locator("#notice")).to_contain_text("last known instances of web", timeout=LIMIT_S * 1000)
+    during = open_tab(http, tolerated="503").show("members")
+    expect(during.locator("#notice")).to_contain_text("last known instances of web")
 
 
 def test_the_token_is_asked_for_and_is_in_no_address(open_tab, launch, loopback, tmp_path):

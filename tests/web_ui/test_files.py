@@ -1,4 +1,4 @@
-"""The files of the page."""
+"""The files of the web UI."""
 
 import subprocess
 import sys

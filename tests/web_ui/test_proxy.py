@@ -1,4 +1,4 @@
-"""The page behind nginx with the recipe of the manual, and its verdict and causes there."""
+"""The web UI behind nginx with the recipe of the manual, and its verdict and causes there."""
 
 import json
 import os
@@ -24,7 +24,7 @@ pytestmark = [
 
 @pytest.fixture
 def start_nginx(loopback, tmp_path):
-    """Provide a function that starts the recipe in front of an address, and returns the address of the page."""
+    """Provide a function that starts the recipe in front of an address, and returns the address of the web UI."""
     processes = []
 
     def start(upstream, directives=""):

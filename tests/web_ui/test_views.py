@@ -27,7 +27,7 @@ def fleet(browser, launch, tmp_path):
 
 @pytest.fixture
 def tab(fleet, loopback, open_tab, tmp_path):
-    """Start web1, which serves the page and checks the service `web`, and old, an agent of Serf."""
+    """Start web1, which serves the web UI and checks the service `web`, and old, an agent of Serf."""
     output, http = tmp_path / "output", loopback.endpoint()
     output.write_text("ready for requests")
     check = {"run": f"cat {output}; grep -q ready {output}", "every": 0.2, "fall": 1, "rise": 1, "hold": 0}

@@ -1,4 +1,4 @@
-"""The files and the data of the page, from running agents. Each answer is checked against the OpenAPI file."""
+"""The files and the data of the web UI, from running agents. Each answer is checked against the OpenAPI file."""
 
 import json
 import re

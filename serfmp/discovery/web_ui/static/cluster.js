@@ -84,7 +84,7 @@ export class Cluster {
           node: data.node,
           hasOrchestration: data.orchestration,
           doubt: data.doubt,
-          kept: data.kept,
+          lastKnown: data.kept,
           members: new Map(),
           timeline: data.timeline,
           timelineBegan: data.timeline_began,

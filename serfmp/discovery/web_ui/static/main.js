@@ -88,7 +88,8 @@ function notice() {
     return html("p", { class: "bad" }, lost, shown, "Retrying automatically. ", agent.reason);
   }
   if (cluster.doubt && agent.state !== "locked") {
-    const served = cluster.lastKnown.length > 0 && `Serving the last known instances of ${ui.listed(cluster.lastKnown)}.`;
+    const { lastKnown } = cluster;
+    const served = lastKnown.length > 0 && `Serving the last known instances of ${ui.listed(lastKnown)}.`;
     return html("p", { class: "warn" }, html("strong", {}, "Data may be stale: "), `${cluster.doubt}. `, served);
   }
   const remaining = to * 1000 + GAP_NOTICE_MS - Date.now();
