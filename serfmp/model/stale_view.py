@@ -162,7 +162,7 @@ _NEEDS: Final[Mapping[Statement, Mapping[Staleness, _Needs]]] = {
         Staleness.PARTITIONED: _Needs.HALF_OF_PEAK,
     },
 }
-"""With which stale views an agent may make each statement. With the others it must not."""
+"""What each statement needs, by the kind of stale view. A kind that is not listed rules the statement out."""
 
 
 class Completeness(msgspec.Struct, frozen=True, array_like=True):

@@ -4,7 +4,7 @@
 * After that, its `fall` and `rise` settings say how many consecutive failures or successes change its state.
 * A rollout can request *extra* runs between the scheduled ones. These can make a check pass, but never make it fail.
 * A service passes while all its checks do.
-* A service that goes down twice within `FLAP_WINDOW` is *held down*: it stays down for `FIRST_HOLD_DOWN` seconds. Each
+* A *flapping* service, which goes down twice within `FLAP_WINDOW`, is *held down* for `FIRST_HOLD_DOWN` seconds. Each
   further failure in the window doubles that time, up to the `hold` setting. This limits gossip and proxy reloads.
 
 Hold-down is meant for one bad instance among good ones. `serfmp.services.detector.hold_down` says when past failures

@@ -8,7 +8,8 @@ set. Matching by name can miss secrets, so only an allowlist is safe.
 The handler's `env_file` overrides inherited variables, and the event's variables override both. The agent never adds
 its encryption key, and gives the RPC token only to template handlers.
 
-`PWD` is always set correctly, because not every program is started by a shell.
+`PWD` is always set correctly, because not every program is started by a shell. For the same reason,
+`serfmp.system.posix.scripts` removes a few variables that shells change.
 """
 
 from __future__ import annotations
