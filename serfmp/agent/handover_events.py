@@ -61,7 +61,10 @@ def _find_recent(journal: Recovered, now: float) -> tuple[int, list[KnownEvent]]
             first = max(first, event.ltime + 1)
             break
     recent = [event for event in reversed(events) if event.ltime >= first]
-    return (first, recent) if recent else (0, [])
+    if not recent:
+        return 0, []
+    # The node has not missed the events that its cluster had forgotten before it came.
+    return max(first, min(journal.met_at, recent[0].ltime)), recent
 
 
 def _save(event: KnownEvent, now: float) -> SavedEvent:

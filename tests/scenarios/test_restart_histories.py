@@ -149,17 +149,38 @@ def test_an_event_survives_if_all_hosts_restart_and_only_the_last_one_has_it():
     assert (list(history.ran.values()), history.reported.total()) == ([[0]] * 3, 0)
 
 
-def test_a_new_host_has_not_missed_the_events_that_the_cluster_had_forgotten_before_it_came():
+@pytest.mark.parametrize("forgotten", [40, 4000])
+def test_a_new_host_has_not_missed_the_events_that_the_cluster_had_forgotten_before_it_came(forgotten):
     history = History(1)
-    for host in (history.sender, *history.hosts):
-        host.running_core.serf.events.clock.witness(40)
+    cluster = history.cluster
+    for old in (history.sender, *history.hosts):
+        old.running_core.serf.events.clock.witness(forgotten)
+    host = cluster.add("new")
+    cluster.join(host, history.sender, replay=True)
+    host.snapshot, host.writes_snapshot, history.ran[host] = take_snapshot(host), True, []
+    history.hosts.append(host)
     history.send(1)
-    history.cluster.run(2)
+    for _ in range(2):
+        cluster.run(SETTLING)
+        history.stop(host)
+        history.start(host)
+    history.finish()
+    assert (history.ran[host], history.reported[host]) == ([0], 0)
+
+
+def test_an_event_that_was_lost_just_before_a_stop_counts_even_if_no_peer_has_it_any_more():
+    history = History(1)
     host = history.hosts[0]
+    history.send(1)
+    history.cluster.run(1)
+    clock = history.sender.running_core.serf.events.clock
+    clock.witness(clock.time)
+    history.send(1)
+    history.cluster.run(1)
     history.stop(host)
     history.start(host)
     history.finish()
-    assert (history.ran[host], history.reported[host]) == ([0], 0)
+    assert (history.ran[host], history.reported[host]) == ([0, 1], 1)
 
 
 def test_a_host_that_has_booted_learns_the_names_of_the_events_that_it_skips():
