@@ -93,7 +93,7 @@ class DesiredRelease(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def excluded(self) -> set[str]:
-        """The hosts that `-skip` left out from the start. That of a `-resume` was meant for one deploy."""
+        """The hosts that `-keep -skip` left out from the start. Any other `-skip` was meant for one deploy."""
         return set(self.skipped).difference(self.given_up)
 
     def select(self, members: Iterable[KnownMember]) -> list[KnownMember]:
