@@ -38,7 +38,7 @@ def plan_default(
     may_ask &= states.isdisjoint({ServiceState.FAILING, ServiceState.DRAINING})
     drain, listed = 0.0, dict.fromkeys(targets, "")
     for node in targets:
-        services = find_substitutes(view, node, only)  # for all targets at once, they would take a gigabyte
+        services = find_substitutes(view, node, only)  # for all targets together, they would take a gigabyte
         has_peers = any(len(view.instances[service]) > 1 for service in services)
         drain = DEPLOY_DRAIN if has_peers else drain
         for service, alike in services.items():
