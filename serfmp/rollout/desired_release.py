@@ -73,7 +73,9 @@ class DesiredRelease(msgspec.Struct, frozen=True, kw_only=True):
     unaided: tuple[str, ...] = ()
     """Hosts without `orchestration` that ran the release. Only releases stored by 2.0.0 or earlier have any."""
     given_up: tuple[str, ...] = ()
-    """The `skipped` hosts that are not `excluded`. They install the release automatically only after being reimaged."""
+    """The `skipped` targets of the rollout. They install the release automatically only after being reimaged."""
+    held_back: tuple[str, ...] = ()
+    """The `skipped` hosts that a renewal did not target. They keep their release, and install this one only if new."""
     timeout: Annotated[float, Meta(gt=0, le=SECONDS_LIMIT)] = 600.0
     parallel: Annotated[int, Meta(ge=1)] = 1
     size: Annotated[int, Meta(ge=1)] = 1
@@ -94,7 +96,7 @@ class DesiredRelease(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def excluded(self) -> set[str]:
         """The hosts that `-keep -skip` left out from the start. Any other `-skip` was meant for one deploy."""
-        return set(self.skipped).difference(self.given_up)
+        return set(self.skipped).difference(self.given_up, self.held_back)
 
     def select(self, members: Iterable[KnownMember]) -> list[KnownMember]:
         """Return the live members that match the filters."""
