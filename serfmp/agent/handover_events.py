@@ -48,23 +48,21 @@ def restore_position(content: HandoverFile, stopped_at: float) -> Resumed:
 def _find_recent(journal: Recovered, now: float) -> tuple[int, list[KnownEvent]]:
     """Return a Lamport time, and all events that the node has had from that time on."""
     events = sorted(journal.known_event.values(), key=lambda event: event.ltime, reverse=True)
-    # The node has skipped the events below its minimum on purpose, and has forgotten whether it had them.
-    first, size = max(journal.event_minimum, 1), 0
+    # The node has skipped the events below its minimum on purpose, and has not missed those from before it came.
+    first, size = max(journal.event_minimum, journal.met_at, 1), 0
     # Push/pulls have passed over a gap that is this old. Its event would run long after the newer ones.
     gap, had = journal.clocks[1] - EVENT_REPLAY - 1, {event.ltime for event in events}
     while gap in had:
         gap -= 1
-    first = max(first, gap + 1)
+    if first > 1 or gap > min(had, default=0):  # otherwise `Serf.resume` starts at the oldest event
+        first = max(first, gap + 1)
     for event in events:
         size += event.size
         if now - event.time > RECENT_TIME or size > RECENT_BYTES:
             first = max(first, event.ltime + 1)
             break
     recent = [event for event in reversed(events) if event.ltime >= first]
-    if not recent:
-        return 0, []
-    # The node has not missed the events that its cluster had forgotten before it came.
-    return max(first, min(journal.met_at, recent[0].ltime)), recent
+    return first if recent else 0, recent
 
 
 def _save(event: KnownEvent, now: float) -> SavedEvent:

@@ -150,13 +150,23 @@ def test_an_event_survives_if_all_hosts_restart_and_only_the_last_one_has_it():
 
 
 @pytest.mark.parametrize("forgotten", [40, 4000])
-def test_a_new_host_has_not_missed_the_events_that_the_cluster_had_forgotten_before_it_came(forgotten):
+@pytest.mark.parametrize("replay", [False, True])
+@pytest.mark.parametrize("arrival", ["direct", "after its own event", "with another new host", "behind a new host"])
+def test_a_new_host_has_not_missed_the_events_that_the_cluster_had_forgotten_before_it_came(forgotten, replay, arrival):
     history = History(1)
     cluster = history.cluster
     for old in (history.sender, *history.hosts):
         old.running_core.serf.events.clock.witness(forgotten)
-    host = cluster.add("new")
-    cluster.join(host, history.sender, replay=True)
+    host = joiner = cluster.add("new")
+    if arrival == "after its own event":
+        history.send(1, through=host)
+    elif arrival != "direct":
+        other = cluster.add("other")
+        cluster.join(host, other, replay=replay)
+        joiner = other if arrival == "behind a new host" else host
+    cluster.run(1)
+    cluster.join(joiner, history.sender, replay=replay)
+    cluster.run(3)
     host.snapshot, host.writes_snapshot, history.ran[host] = take_snapshot(host), True, []
     history.hosts.append(host)
     history.send(1)
@@ -165,7 +175,7 @@ def test_a_new_host_has_not_missed_the_events_that_the_cluster_had_forgotten_bef
         history.stop(host)
         history.start(host)
     history.finish()
-    assert (history.ran[host], history.reported[host]) == ([0], 0)
+    assert (history.ran[host], history.reported[host]) == (list(range(history.sent)), 0)
 
 
 def test_an_event_that_was_lost_just_before_a_stop_counts_even_if_no_peer_has_it_any_more():
