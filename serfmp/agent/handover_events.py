@@ -54,8 +54,7 @@ def _find_recent(journal: Recovered, now: float) -> tuple[int, list[KnownEvent]]
     gap, had = journal.clocks[1] - EVENT_REPLAY - 1, {event.ltime for event in events}
     while gap in had:
         gap -= 1
-    if first > 1 or gap > min(had, default=0):  # otherwise `Serf.resume` starts at the oldest event
-        first = max(first, gap + 1)
+    first = max(first, gap + 1)
     for event in events:
         size += event.size
         if now - event.time > RECENT_TIME or size > RECENT_BYTES:

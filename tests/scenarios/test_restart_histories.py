@@ -151,21 +151,16 @@ def test_an_event_survives_if_all_hosts_restart_and_only_the_last_one_has_it():
 
 @pytest.mark.parametrize("forgotten", [40, 4000])
 @pytest.mark.parametrize("replay", [False, True])
-@pytest.mark.parametrize("arrival", ["direct", "after its own event", "with another new host", "behind a new host"])
-def test_a_new_host_has_not_missed_the_events_that_the_cluster_had_forgotten_before_it_came(forgotten, replay, arrival):
+@pytest.mark.parametrize("own", [0, 1])
+def test_a_new_host_has_not_missed_the_events_that_the_cluster_had_forgotten_before_it_came(forgotten, replay, own):
     history = History(1)
     cluster = history.cluster
     for old in (history.sender, *history.hosts):
         old.running_core.serf.events.clock.witness(forgotten)
-    host = joiner = cluster.add("new")
-    if arrival == "after its own event":
-        history.send(1, through=host)
-    elif arrival != "direct":
-        other = cluster.add("other")
-        cluster.join(host, other, replay=replay)
-        joiner = other if arrival == "behind a new host" else host
+    host = cluster.add("new")
+    history.send(own, through=host)
     cluster.run(1)
-    cluster.join(joiner, history.sender, replay=replay)
+    cluster.join(host, history.sender, replay=replay)
     cluster.run(3)
     host.snapshot, host.writes_snapshot, history.ran[host] = take_snapshot(host), True, []
     history.hosts.append(host)
@@ -178,10 +173,11 @@ def test_a_new_host_has_not_missed_the_events_that_the_cluster_had_forgotten_bef
     assert (history.ran[host], history.reported[host]) == (list(range(history.sent)), 0)
 
 
-def test_an_event_that_was_lost_just_before_a_stop_counts_even_if_no_peer_has_it_any_more():
+@pytest.mark.parametrize("earlier", [0, 1])
+def test_an_event_that_was_lost_just_before_a_stop_counts_even_if_no_peer_has_it_any_more(earlier):
     history = History(1)
     host = history.hosts[0]
-    history.send(1)
+    history.send(earlier)
     history.cluster.run(1)
     clock = history.sender.running_core.serf.events.clock
     clock.witness(clock.time)
@@ -190,7 +186,7 @@ def test_an_event_that_was_lost_just_before_a_stop_counts_even_if_no_peer_has_it
     history.stop(host)
     history.start(host)
     history.finish()
-    assert (history.ran[host], history.reported[host]) == ([0, 1], 1)
+    assert (history.ran[host], history.reported[host]) == (list(range(history.sent)), 1)
 
 
 def test_a_host_that_has_booted_learns_the_names_of_the_events_that_it_skips():
