@@ -171,8 +171,8 @@ def add_a_host(site):
     site.follow([replace(cache, hosts=["web3"])])
     add_configuration(site.web3)
     site.servers.append(site.web3)
-    # Deletes are applied last, so only then is the file final.
-    site.expect("the delete", partial(site.lb.run, "serfmp value status app/config.old | grep 'web3 *applied'"))
+    # The guide's handler has no business with a neighboring key.
+    site.expect("the delete", partial(site.lb.run, "serfmp value status app/config.old | grep 'web3 *stored'"))
 
 
 def write_a_bad_value(site):
