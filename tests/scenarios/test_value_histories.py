@@ -55,7 +55,13 @@ RULES = {
         "Applied",
     ),
     "writes wait": ("writes", "ValueWrites", "> QUEUED_LIMIT", "> 10", "Patience"),
-    "tombstones are kept": ("value_map", "ValueMap", "> TOMBSTONES_LIMIT", "> 0", "Order|Durability"),
+    "tombstones are kept": (
+        "value_map",
+        "ValueMap",
+        "while len(self._tombstones) > TOMBSTONES_LIMIT:",
+        "while self._tombstones: self._remove(self._tombstones[0][2])\n        if False:",
+        "Order|Durability",
+    ),
     "the answer follows the sync": (
         "writes",
         "ValueWrites",
