@@ -20,6 +20,8 @@ CLUSTERS: Final = ((LAN, 8), (WAN, 4))
 """The timing profiles and sizes that have recorded figures."""
 
 SEEDS: Final = range(3)
+MORE_SEEDS: Final = range(15)
+"""These decide if the first result is clearly worse. Two slow runs are enough to double a median of three."""
 
 FACTORS: Final = Figures(false_failures=1.25, seconds=1.25, packets=1.25)
 """The highest acceptable ratio of a result to the recorded one."""
@@ -68,7 +70,12 @@ class Row(NamedTuple):
 
 
 def measure_operation(case: Case) -> Row:
-    """Run a case once for each of `SEEDS`."""
-    runs = [Trial(seed, case.size, case.profile).measure(OPERATIONS[case.operation]) for seed in SEEDS]
+    """Run a case once for each of `SEEDS`, or of `MORE_SEEDS`."""
+    row = _measure(case, SEEDS)
+    return _measure(case, MORE_SEEDS) if row.find_worse() else row
+
+
+def _measure(case: Case, seeds: range) -> Row:
+    runs = [Trial(seed, case.size, case.profile).measure(OPERATIONS[case.operation]) for seed in seeds]
     failures, seconds, packets = zip(*runs, strict=True)
     return Row(case, Figures(mean(failures), median(seconds), mean(packets)))
