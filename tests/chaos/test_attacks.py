@@ -73,8 +73,10 @@ def test_honest_peers_are_served_during_an_attack(launch, tmp_path, attack, goss
     flags = [f"-config-file={tmp_path}/settings.json", *([f"-encrypt={KEY}"] if gossip == "encrypted" else [])]
     packets = PacketFormat(Keyring([base64.b64decode(KEY)]) if gossip == "encrypted" else None, compress=False)
     metrics = launch.options("metrics").rpc
-    victim = launch.serfmp("victim", log_level="INFO", extra=[*flags, f"-metrics-addr={metrics}"])
-    peer = launch.serfmp("peer", log_level="INFO", extra=flags)
+    # The `local` profile gives a join one second, which is too little for 16,384 members.
+    profile = "lan" if attack == "invented_members" else "local"
+    victim = launch.serfmp("victim", log_level="INFO", profile=profile, extra=[*flags, f"-metrics-addr={metrics}"])
+    peer = launch.serfmp("peer", log_level="INFO", profile=profile, extra=flags)
     before, resident = time_honest_requests(victim, peer, packets, seconds / 2), read_memory(victim, "VmRSS")
     words = [attack, victim.bind, victim.options.rpc, metrics, gossip, seconds + 60]
     with subprocess.Popen(["nice", sys.executable, "-m", "tests.harness.attackers", *map(str, words)], cwd=ROOT) as run:
