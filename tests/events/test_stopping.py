@@ -179,8 +179,10 @@ def test_a_process_that_the_agent_may_not_kill_is_logged_and_does_not_block_the_
 @pytest.mark.linux
 def test_a_script_that_prompts_is_logged_and_can_be_cancelled(launch, tmp_path):
     master, slave = os.openpty()
-    # The leader of a process group cannot start a session, so it first joins the group of its parent.
-    take_terminal = f"""import os, sys; os.setpgid(0, os.getpgid(os.getppid())); os.setsid()
+    # The leader of a process group cannot start a session, so it first joins the group of a child. That of its parent
+    # has no ID here if its leader is outside the PID namespace.
+    take_terminal = f"""import os, subprocess, sys
+with subprocess.Popen("cat", stdin=subprocess.PIPE, process_group=0) as cat: os.setpgid(0, cat.pid); os.setsid()
 os.open("{os.ttyname(slave)}", os.O_RDWR); os.execv(sys.argv[1], sys.argv[1:])"""
     prompt = f"timeout 600 sh -c 'trap \"touch {shlex.quote(str(tmp_path))}/tidied; exit\" TERM; read word </dev/tty'"
     handlers = ["user:go=sleep 600", f"user:go=echo hello >/dev/tty; {prompt}; true"]

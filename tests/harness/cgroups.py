@@ -1,4 +1,4 @@
-"""Finds and removes control groups of version 2."""
+"""Finds the control group of this process, in the hierarchy of version 2."""
 
 from pathlib import Path
 

@@ -31,6 +31,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.harness.cgroups import find_own_cgroup
 from tests.harness.programs import has_root, require
 from tests.harness.roots import find_root
 from tests.harness.routed_hosts import in_network_of
@@ -64,7 +65,8 @@ unshare --net --mount --pid --fork --mount-proc sh -ec '
     ip address add {GATEWAY}/24 dev switch
     echo ready
     exec cat'
-find "$1" -depth -type d -delete
+# The `nsenter` of a command is in the cgroup of its host, but outside the namespace. So it ends a moment later.
+timeout {DEADLINE_S} sh -c 'until find "$0" -depth -type d -delete 2>/dev/null; do sleep 0.1; done' "$1"
 """
 
 
@@ -91,7 +93,9 @@ class Switch:
 
     def __init__(self, stack: ExitStack, addresses: dict[str, ipaddress.IPv4Address]) -> None:
         self.addresses = addresses
-        self.cgroup = Path(tempfile.mkdtemp(prefix="hosts-", dir=_own_cgroup()))
+        if (own := find_own_cgroup()) is None:
+            pytest.skip("hosts with systemd need cgroups of version 2")
+        self.cgroup = Path(tempfile.mkdtemp(prefix="hosts-", dir=own))
         self.started: list[subprocess.Popen[bytes]] = []
         stack.callback(self._reap)
         # Its own session keeps Ctrl-C from ending the shell before it has removed the cgroups.
@@ -129,15 +133,20 @@ class Host:
         self._root = root
         self.address = str(switch.addresses[name])
         self._link = f"to-{self.address}"
-        self._cgroup = switch.cgroup / name
+        self._boots = 0
         self._power: subprocess.Popen[bytes] | None = None
         self._pid = 0
+
+    @property
+    def _cgroup(self) -> Path:
+        """Each boot has its own, because a command that overlaps a reboot can keep the previous one busy."""
+        return self.switch.cgroup / f"{self.name}-{self._boots}"
 
     @property
     def prefix(self) -> list[str]:
         """The words that run a program on this host, until its next boot."""
         return [
-            *_in_cgroup(self._cgroup / "init.scope"),
+            *in_cgroup(self._cgroup / "init.scope"),
             *("nsenter", f"--target={self._pid}", "--all"),
             *("setpriv", "--bounding-set", DROPPED_CAPABILITIES),
             *("env", "--ignore-environment", "--chdir=/root"),
@@ -216,7 +225,6 @@ class Host:
         assert self._power is not None
         self._power.wait(DEADLINE_S)
         self.switch.run(f"ip link delete {self._link}; ip netns delete {self.name}")
-        subprocess.run(["find", self._cgroup, "-depth", "-type", "d", "-delete"], check=True)
         self.power_on()
         self.wait_until_booted()
 
@@ -232,13 +240,14 @@ class Host:
             ip -netns {self.name} address add {self.address}/24 dev eth0
             ip -netns {self.name} route add default via {GATEWAY}
         """)
+        self._boots += 1
         self._cgroup.mkdir()
         command = [
             *self.switch.prefix,
             *("nsenter", f"--net=/run/netns/{self.name}"),
             *("unshare", "--pid", "--fork", "--mount", "--uts", "--ipc"),
             # Only systemd itself may be in the cgroup that becomes the root of its namespace.
-            *_in_cgroup(self._cgroup),
+            *in_cgroup(self._cgroup),
             *("unshare", "--cgroup", "bash", "-c", BOOT.read_text(), BOOT.name),
             *(f"/run/disks/{self.name}", self.name, DROPPED_CAPABILITIES, str(self._root)),
         ]
@@ -271,18 +280,9 @@ def _is_first_process(pid: str) -> bool:
     return any(line.startswith("NSpid:") and line.split()[-1] == "1" for line in lines)
 
 
-def _in_cgroup(cgroup: Path) -> list[str]:
+def in_cgroup(cgroup: Path) -> list[str]:
     """Return the words that run a program in a cgroup."""
     return ["sh", "-ec", 'echo 0 >"$0/cgroup.procs"; exec "$@"', str(cgroup)]
-
-
-def _own_cgroup() -> Path:
-    """Return the directory of this process in the hierarchy of cgroup version 2."""
-    mounts = [mount.mountpoint for mount in psutil.disk_partitions(all=True) if mount.fstype == "cgroup2"]
-    if not mounts:
-        pytest.skip("hosts with systemd need cgroups of version 2")
-    own = Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip()
-    return Path(mounts[0], own)
 
 
 def _serve(directory: Path, arguments: list[str]) -> None:

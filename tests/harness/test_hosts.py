@@ -1,5 +1,6 @@
 """Hosts with systemd are apart from this machine and from each other, and leave nothing behind."""
 
+import subprocess
 import uuid
 from pathlib import Path
 
@@ -7,7 +8,7 @@ import psutil
 import pytest
 
 from tests.harness import processes
-from tests.harness.hosts import hosts
+from tests.harness.hosts import hosts, in_cgroup
 
 pytestmark = [pytest.mark.integration, pytest.mark.root, pytest.mark.linux]
 
@@ -40,3 +41,16 @@ def test_hosts_are_apart_keep_their_files_and_end_with_the_block() -> None:
     assert len(inside) == 2
     assert not any(processes.is_running(process) for process in inside)
     assert not one.switch.cgroup.exists()
+
+
+def test_a_command_that_is_still_on_its_way_in_spoils_neither_a_reboot_nor_the_end() -> None:
+    with hosts("one") as (one,):
+        # A command joins the host's cgroup before it enters the namespaces, so it can outlive the host.
+        command = [*in_cgroup(one._cgroup / "init.scope"), "sh", "-c", "echo joined; cat; sleep 2"]
+        late = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert late.stdout.readline() == b"joined\n"
+        one.reboot()
+        assert one.run("hostname") == "one\n"
+        late.stdin.close()
+    with late:
+        assert not one.switch.cgroup.exists()
