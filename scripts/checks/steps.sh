@@ -68,9 +68,21 @@ command_to_repeat() {
     fi
 }
 
-# finish [LINE]: the line is printed last, if all steps have passed.
+# Adds up the lines that cpu_times.py has printed.
+print_cpu_times() {
+    grep -ah '^CPU seconds: ' "$steps"/*.log | tr ' ' '\n' |
+        awk -F = 'NF == 2 { sums[$1] += $2; sums["total"] += $2 } END { for (one in sums) print sums[one], one }' |
+        LC_ALL=C sort -rn | awk '
+            NR == 1 { printf "\nCPU seconds of the tests, by directory:" }
+            { printf "%s%6.0f %-19s", NR % 3 == 1 ? "\n" : "", $1, $2 }
+            END { if (NR) print "" }'
+}
+
+# finish [LINE]: the line is printed last, if all steps have passed. $title is printed above the table.
 finish() {
+    print_cpu_times
     echo
+    [ -z "${title-}" ] || echo "$title"
     row step result time passed failed skipped
     cat "$steps/table"
     [ -e "$steps/repeats" ] && result=FAILED || result=ok
