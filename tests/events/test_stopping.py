@@ -40,7 +40,7 @@ FORMS = {
     "flock": "flock {log}.outer {step}",
     "sudo": "sudo -n {step}",
     "runuser": "runuser -u nobody -- {step}",
-    "trap": "trap 'timeout 600 {step}' TERM; sleep 600 & touch {log}.ready; wait",
+    "trap": "trap 'timeout 600 {step}' TERM; (touch {log}.ready; exec sleep 600) & wait",
     "suspended": "{step} suspends",
     "daemon": "setsid {step} >/dev/null 2>&1 & sleep 600",
 }

@@ -474,7 +474,7 @@ def test_a_call_gets_a_working_pool_after_a_stopped_call_added_a_worker(start, m
 
 def test_an_asyncio_subprocess_of_a_stopped_call_gets_its_grace(start, tmp_path):
     cleanup = "sleep 1; echo cleaning; echo cleaned >> notes; exit 1"
-    (tmp_path / "job").write_text(f"trap '{cleanup}' TERM; sleep 600 & echo began >> notes; wait")
+    (tmp_path / "job").write_text(f"trap '{cleanup}' TERM; (echo began >> notes; exec sleep 600) & wait")
     node = start("""
         @user_event("job", grace=60)
         async def job(event):
