@@ -1,12 +1,13 @@
 """Prints the test files that a change can affect, for `scripts/test --changed [COMMIT]`.
 
 The change is the difference between the working tree and COMMIT. Without COMMIT, it is the uncommitted work, or the
-last commit if there is none. The output has three lines:
+last commit if there is none. The output has four lines:
 
 1. The *affected* files, whose default tier should run. They import a changed module, directly or through others, or
    read files of the checkout. Any change to the program also affects the smoke tests, which start all of it.
 2. The *nearby* files, whose other tests should run too. They were edited, or are named after an edited module.
 3. The other files of each edited *package*, whose ordinary integration tests should run.
+4. The *sampled* files whose subject was edited. A submission runs only some of their simulations, so all should run.
 """
 
 from __future__ import annotations
@@ -35,6 +36,9 @@ LOADS_BY_NAME: Final = {
 
 FOR_ALL_TESTS: Final = ("tests/conftest.py", "tests/harness/", "tests/data/", "pyproject.toml", "requirements")
 PROGRAM: Final = ("serfmp/", "scripts/")
+
+SAMPLED: Final = {"tests/scenarios/test_explorer.py": ("serfmp/rollout/", "tests/simulator/explorer/")}
+"""The sampled files, each with its subject."""
 
 PACKAGES_LIMIT: Final = 3
 """Maximum number of packages whose integration tests run. Each takes up to several minutes."""
@@ -123,7 +127,7 @@ def find_in_packages(changed: Collection[str], sources: Collection[str]) -> list
 
 
 def main(commit: str = "") -> None:
-    """Print the three lines, and explain on standard error which change they are for."""
+    """Print the four lines, and explain on standard error which change they are for."""
     paths = [path.relative_to(ROOT).as_posix() for top in ("serfmp", "tests") for path in (ROOT / top).rglob("*.py")]
     sources = {path: (ROOT / path).read_text(encoding="utf-8") for path in paths if not path.startswith("tests/data/")}
     try:
@@ -139,6 +143,7 @@ def main(commit: str = "") -> None:
     nearby = find_nearby(changed, sources)
     print(*nearby)
     print(*(path for path in find_in_packages(changed, sources) if path not in nearby))
+    print(*(test for test, subject in SAMPLED.items() if any(path.startswith(subject) for path in changed)))
 
 
 if __name__ == "__main__":

@@ -11,8 +11,8 @@ from tests.harness.agents import ROOT
 
 SOURCES = {path.stem: path.read_text() for path in sorted((ROOT / "scripts/bench").glob("*.py"))}
 SECTIONS = [name for name, source in SOURCES.items() if "\ndef measure(" in source]
-IN_CI = {"acks", "commands", "full_agent", "pool", "rollouts", "start", "throughput"}
-"""The short forms of the others would take two minutes together."""
+IN_CI = {"acks", "start"}
+"""A sample for each submission. The short forms of the others would take three minutes together."""
 SHORT_FORMS = [pytest.param(name, marks=[pytest.mark.release] * (name not in IN_CI)) for name in SECTIONS]
 
 

@@ -127,4 +127,11 @@ def test_a_change_of_up_to_three_packages_selects_their_other_tests(project, pat
     for path in paths:
         (project / path).parent.mkdir(exist_ok=True)
         (project / path).write_text("# changed")
-    assert select_all(project)[1:] == (nearby, package)
+    assert select_all(project)[1:] == (nearby, package, "")
+
+
+@pytest.mark.parametrize("path", ["serfmp/rollout/driver/window.py", "tests/simulator/explorer/suites.py"])
+def test_a_change_of_rollouts_selects_all_parts_of_the_explorer(project, path):
+    (project / path).parent.mkdir(parents=True)
+    (project / path).touch()
+    assert select_all(project)[3] == "explorer"

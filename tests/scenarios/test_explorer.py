@@ -137,16 +137,28 @@ def test_a_rollback_is_not_repeated_while_a_host_does_not_respond():
     assert (history.violations, sum("option: Line" in line for line in history.story)) == (set(), 1), history.story
 
 
-SAMPLED = {"layouts", "defaults"}
-"""The suites of which only the first part runs without a release."""
+SAMPLE = {
+    *("remedies-0", "catch-up-0", "troubled-0", "troubled-3", "mistakes-0"),
+    *("obstacles-0", "deploys-2", "deploys-5", "layouts-0", "defaults-0"),
+}
+"""The parts that each submission runs. The others try the same rules and faults with more flags and larger fleets."""
 
 
 def list_parts():
     for name, suite in SUITES.items():
         size = 1 if suite.faults else 100
         for start in range(0, len(suite.setups), size):
-            marks = [pytest.mark.release] if name in {"options", "refusals"} or (name in SAMPLED and start) else []
-            yield pytest.param(name, suite.setups[start : start + size], id=f"{name}-{start}", marks=marks)
+            part = f"{name}-{start}"
+            marks = [] if part in SAMPLE else [pytest.mark.release]
+            yield pytest.param(name, suite.setups[start : start + size], id=part, marks=marks)
+
+
+def test_the_sample_has_each_fault_of_the_other_parts():
+    sampled = [part.values[0] for part in list_parts() if not part.marks]
+    assert len(sampled) == len(SAMPLE)
+    assert {fault for name in sampled for fault in SUITES[name].faults} == {
+        fault for suite in SUITES.values() for fault in suite.faults
+    }
 
 
 @pytest.mark.long
