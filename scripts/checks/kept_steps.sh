@@ -1,7 +1,7 @@
 # shellcheck shell=sh disable=SC2154  # the variables of steps.sh
 # Keeps the steps of steps.sh that have passed on a commit, so that a later run can skip them.
 #
-# A result counts for a commit only if the checkout had no changes when the run began, and whenever a step ended.
+# A result counts for a commit only if the checkout was that commit when the run began, and no file has changed since.
 
 # Prints nothing if a file differs from the commit, or git cannot tell.
 find_commit() {
@@ -10,7 +10,10 @@ find_commit() {
     fi
 }
 
-commit=$(find_commit)
+# The times show an edit that was undone, or a visit to another branch.
+read_times() { git ls-files -z 2>/dev/null | xargs -0r stat -c %y 2>&1 | cksum; }
+
+commit=$(find_commit) file_times=$(read_times)
 kept=build/passed-steps/$commit
 [ ! -d build/passed-steps ] || find build/passed-steps -mindepth 1 -maxdepth 1 -mtime +30 -exec rm -rf {} +
 
@@ -25,7 +28,7 @@ kept_step() {
     else
         rm -f "$kept/$1.row"
         step "$@"
-        [ "$(find_commit)" = "$commit" ] || : >"$steps/changed"
+        [ "$(find_commit) $(read_times)" = "$commit $file_times" ] || : >"$steps/changed"
         if [ "$result" != FAILED ] && ! [ -e "$steps/changed" ]; then
             mkdir -p "$kept"
             cp "$steps/$1.log" "$kept"

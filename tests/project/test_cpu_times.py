@@ -12,7 +12,7 @@ from tests.harness.cgroups import find_own_cgroup
 pytestmark = pytest.mark.integration
 
 TESTS = """
-import subprocess, sys
+import pathlib, subprocess, sys
 
 BURN = "import time\\nwhile time.process_time() < 0.5: pass"
 
@@ -23,7 +23,7 @@ def test_orphan():
     subprocess.run(["sh", "-c", '"$0" -c "$1" &', sys.executable, BURN], stdout=subprocess.PIPE)
 
 def test_idle():
-    pass
+    pathlib.Path("cgroup").write_text(pathlib.Path("/proc/self/cgroup").read_text())
 """
 
 
@@ -48,7 +48,8 @@ def test_a_child_counts_for_its_test_and_its_directory(tmp_path):
 
 @pytest.mark.root
 def test_for_root_an_orphan_counts_too_and_no_control_group_remains(tmp_path):
-    before = set(find_own_cgroup().glob("tests-*"))
     seconds, _ = measure(tmp_path, 2)
     assert seconds["orphan"] - seconds["idle"] > 0.4
-    assert not (set(find_own_cgroup().glob("tests-*")) - before)
+    name = (tmp_path / "cgroup").read_text().strip().rpartition("/")[2]
+    assert name.startswith("tests-")
+    assert not (find_own_cgroup() / name).exists()

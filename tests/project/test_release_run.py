@@ -9,9 +9,10 @@ import shutil
 import signal
 import subprocess
 
+import psutil
 import pytest
 
-from tests.harness import eventually
+from tests.harness import eventually, processes
 from tests.harness.agents import ROOT
 from tests.harness.programs import require
 
@@ -66,7 +67,12 @@ class Checkout:
             "TMPDIR": f"{self.path}/build",
         }
         return subprocess.Popen(
-            [self.path / ".ci/run", *words], env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True
+            [self.path / ".ci/run", *words],
+            env=environment,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            start_new_session=True,
         )
 
     def run(self, *words):
@@ -122,6 +128,32 @@ def test_an_interrupted_run_resumes_with_the_step_that_was_running(checkout, num
     assert checkout.parts - {"simulations", "release-simulations"} == {"bundle", "real-kernel", "release-quiet"}
 
 
+def test_ctrl_c_also_ends_the_simulations_in_the_background(checkout):
+    checkout.write("build/simulations.sh", "echo $$ >build/new; mv build/new build/pid; exec sleep 120")
+    checkout.write("build/bundle.sh", "touch build/hangs; exec sleep 120")
+    with checkout.start("--release") as process:
+        for name in ("pid", "hangs"):
+            eventually((checkout.path / "build" / name).exists, 60, "the step runs")
+        simulations = psutil.Process(int((checkout.path / "build/pid").read_text()))
+        assert os.getsid(simulations.pid) != process.pid
+        os.killpg(process.pid, signal.SIGINT)
+    assert process.returncode == 130
+    assert not processes.is_running(simulations)
+
+
+def test_a_second_run_waits_for_the_first_and_takes_over_its_results(checkout):
+    checkout.write("build/bundle.sh", "echo >>build/runs; until [ -e build/go ]; do sleep 0.1; done")
+    with checkout.start("--release") as first:
+        eventually((checkout.path / "build/runs").exists, 60, "the step runs")
+        with checkout.start("--release") as second:
+            assert "Waiting" in second.stdout.readline()
+            checkout.write("build/go", "")
+            for process in (first, second):
+                process.communicate(timeout=120)
+                assert process.returncode == 0
+    assert (checkout.path / "build/runs").read_text() == "\n"
+
+
 def test_a_submission_counts_for_the_release_but_always_runs_whole(checkout):
     for _ in range(2):
         checkout.run()
@@ -162,9 +194,10 @@ def test_a_result_does_not_count_for_other_sources(checkout, change):
     assert ("not kept" in output) == (change != "a commit")
 
 
-def test_an_edit_during_the_run_keeps_later_steps_from_counting_even_if_it_is_undone(checkout):
-    checkout.write("build/processes.sh", "touch new.py")
-    checkout.write("build/bundle.sh", "rm new.py")
+@pytest.mark.parametrize("edit", ["touch new.py", "echo >>.gitignore; git checkout .gitignore"])
+def test_an_edit_during_the_run_keeps_later_steps_from_counting_even_if_it_is_undone(checkout, edit):
+    checkout.write("build/processes.sh", edit)
+    checkout.write("build/bundle.sh", "rm -f new.py")
     assert "changed during the run" in checkout.run("processes", "bundle")[0]
     checkout.write("build/processes.sh", "")
     checkout.write("build/bundle.sh", "")

@@ -138,10 +138,10 @@ def test_a_rollback_is_not_repeated_while_a_host_does_not_respond():
 
 
 SAMPLE = {
-    *("remedies-0", "catch-up-0", "troubled-0", "troubled-3", "mistakes-0"),
+    *("remedies-0", "catch-up-0", "troubled-0", "troubled-4", "mistakes-0"),
     *("obstacles-0", "deploys-2", "deploys-5", "layouts-0", "defaults-0"),
 }
-"""The parts that each submission runs. The others try the same rules and faults with more flags and larger fleets."""
+"""The parts that each submission runs. The others check the same rules with other flags, releases and fleets."""
 
 
 def list_parts():
