@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from serfmp.agent.handover_file import SavedRun
+    from serfmp.model.events import Outage
     from serfmp.model.handler_specs import HandlerSpec
 
 
@@ -27,12 +28,18 @@ class Losses:
     """Collects and logs the drops of the handlers `specs`. `former` has the previous agent's handlers by identity."""
 
     def __init__(
-        self, former: Mapping[str, Traits], specs: Sequence[HandlerSpec], now: float, log: Callable[[str, str], None]
+        self,
+        former: Mapping[str, Traits],
+        specs: Sequence[HandlerSpec],
+        now: float,
+        outage: Outage | None,
+        log: Callable[[str, str], None],
     ) -> None:
         self._former = former
         self._specs = specs
         self._now = now
         self._log = log
+        self.outage = outage
         self.successors = find_successors(former.values(), specs)
         self.drops: dict[str, Drops] = {}
         """The recent drops by the identity of the new handler."""
@@ -83,6 +90,7 @@ class Losses:
             self._count(spec, Loss(cause, len(wanted), wanted))
 
     def _count(self, spec: HandlerSpec, loss: Loss) -> None:
+        loss = loss._replace(outage=self.outage)
         self._log("WARN", f"Script '{spec.title}': {loss.describe()}")
         self.drops[spec.identity] = self.drops.get(spec.identity, Drops()).add(loss, self._now)
 

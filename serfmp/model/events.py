@@ -144,6 +144,10 @@ class HandlersChanged(msgspec.Struct, frozen=True, array_like=True, tag="handler
     handlers: Mapping[str, Sequence[Body]]
 
 
+Outage = tuple[float, float]
+"""The Unix times between which an agent was down. After a kill, the first one is its last sign of life."""
+
+
 class EventsMissed(msgspec.Struct, frozen=True, array_like=True, tag="events-missed"):
     """Reports the user events that were sent while the agent was down, and that it will not deliver."""
 
@@ -152,6 +156,7 @@ class EventsMissed(msgspec.Struct, frozen=True, array_like=True, tag="events-mis
     """The number of events with each name."""
     unnamed: int
     """The number of events that no peer could name."""
+    outage: Outage | None = None
 
 
 WorkerNotice = HandlersChanged | EventsMissed

@@ -1,6 +1,9 @@
 """What the handlers of a real agent get through a restart, a kill and a stop."""
 
 import json
+import os
+import re
+import shlex
 import signal
 
 import pytest
@@ -208,8 +211,9 @@ def test_a_restart_on_a_full_disk_counts_the_queue_as_dropped(launch, tmp_path):
     assert "the disk was full" in handler.reason
 
 
-def test_only_the_handlers_of_events_that_a_killed_agent_missed_are_dropping(launch, host, tmp_path):
-    peer = launch.serfmp("peer")
+@pytest.mark.parametrize("kind", ["serfmp", pytest.param("serf", marks=pytest.mark.interop)])
+def test_a_killed_agent_runs_the_events_that_it_missed(launch, host, tmp_path, kind):
+    peer = getattr(launch, kind)("peer")
     old = host.start("user:other=true", join=[peer])
     peer.wait_statuses({"a": "alive", "peer": "alive"}, DEADLINE_S)
     eventually(lambda: len(read_marks(f"{tmp_path}/snapshot")) == 2, DEADLINE_S, "both handlers have a mark")
@@ -218,11 +222,35 @@ def test_only_the_handlers_of_events_that_a_killed_agent_missed_are_dropping(lau
     peer.event("deploy", b"missed")
     peer.wait_statuses({"a": "failed", "peer": "alive"}, DEADLINE_S)
     new = host.start("user:other=true", join=[peer])
+    host.wait_for("began", "missed")
     with Client(str(new.options.rpc)) as client:
-        # If the rejoin is faster than the join, the event runs.
-        eventually(lambda: host.read("began") or client.handlers()[0].dropped, DEADLINE_S, "it runs or is dropped")
-        assert [one.dropped for one in client.handlers()] == [1 - len(host.read("began")), 0]
+        assert [one.dropped for one in client.handlers()] == [0, 0]
     host.hold.unlink()
+
+
+@pytest.mark.interop
+def test_after_a_long_outage_the_events_of_serf_are_drops_and_the_advice_repeats_one_here(launch, host, tmp_path):
+    peer = launch.serf("peer", handlers=[f"user:deploy=cat >> {tmp_path}/on-peer"])
+    old = host.start("user:other=true", join=[peer])
+    eventually(lambda: len(read_marks(f"{tmp_path}/snapshot")) == 2, DEADLINE_S, "both handlers have a mark")
+    eventually(lambda: "alive: peer" in (tmp_path / "snapshot").read_text(), DEADLINE_S, "the snapshot has the peer")
+    kill(old)
+    os.utime(tmp_path / "snapshot", (1_700_000_000, 1_700_000_000))
+    peer.event("deploy", b"v1")
+    host.wait_for("on-peer", "v1")
+    peer.wait_statuses({"a": "failed", "peer": "alive"}, DEADLINE_S)
+    peer.client().force_leave("a")  # Serf gossips to failed members, and gossip has no age
+    host.hold.unlink()
+    new = host.start("user:other=true", join=[peer])
+    eventually(lambda: read_first_handler(new).dropped or host.read("began"), DEADLINE_S, "it is dropped")
+    with Client(str(new.options.rpc)) as client:
+        assert [one.state for one in client.handlers()] == ["dropping", "ok"]
+    findings = json.loads(run_command(new, "doctor", "-format=json").stdout)["findings"]
+    (finding,) = (one for one in findings if one["check"] == "handler runs")
+    assert "(user:deploy); the agent was down between 2023-11-14 22:13:20 and " in finding["seen"]
+    command = re.search(r"serfmp (handlers run .*?);", finding["advice"])[1]
+    assert run_command(new, *shlex.split(command), "v1").returncode == 0
+    assert (host.read("done"), host.read("on-peer")) == (["v1"], ["v1"])
 
 
 def test_an_agent_that_only_waits_for_its_handlers_refuses_their_calls_instead_of_hanging(host, tmp_path):

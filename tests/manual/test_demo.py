@@ -10,9 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.harness import eventually, processes
+from tests.harness import eventually, holds_throughout, processes
 from tests.harness.agents import ROOT
-from tests.harness.demo import FIRST_PORT, follow_instructions, list_states, run_demo
+from tests.harness.demo import FIRST_PORT, follow_instructions, get, list_states, run_demo
 from tests.harness.discovery import DEADLINE_S
 
 pytestmark = pytest.mark.integration
@@ -23,11 +23,16 @@ def wait_ended(started):
     eventually(lambda: not any(map(processes.is_running, started)), DEADLINE_S, "all processes have ended")
 
 
+def has_no_drops():
+    return not any(row["dropped_event"] for node in get("/handlers").json()["nodes"] for row in node["handlers"])
+
+
 @pytest.mark.skipif(not shutil.which("dig"), reason="not installed: dig")
 def test_the_printed_commands_work_and_ctrl_c_ends_everything():
     with run_demo() as (demo, text, started):
         follow_instructions(text, ROOT)
         eventually(lambda: list_states() == ["passing"] * 5, DEADLINE_S, "both are back", interval_s=0.5)
+        holds_throughout(has_no_drops, 3, "the crashed host has lost no event", interval_s=0.5)
         started.extend(processes.tree(psutil.Process(demo.pid)))
         directory = Path(re.search(r"are in (.*)\.$", text, re.MULTILINE)[1])
         assert (directory / "node1/start-1/stdout.log").exists()

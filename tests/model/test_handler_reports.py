@@ -24,7 +24,14 @@ def report(handlers, name=""):
 
 def test_an_unnamed_handler_has_a_name_without_its_command_that_also_works_on_its_host():
     handlers = [handler("fine", "user"), handler(SECRET, "user:a", "query", state=State.FAILING, reason="\udcff")]
-    row = {"name": "#2 on user:a,query", "state": "failing", "reason": "?", "seconds": 10, "queued": 0}
+    row = {
+        "name": "#2 on user:a,query",
+        "state": "failing",
+        "reason": "?",
+        "seconds": 10,
+        "queued": 0,
+        "dropped_event": "",
+    }
     assert report(handlers) == {"node": "a", "error": "", "counts": {"ok": 1, "failing": 1}, "handlers": [row]}
     assert select_handlers(handlers, row["name"]) == handlers[1:]
 

@@ -14,12 +14,14 @@ from pathlib import Path
 import pytest
 
 from serfmp import __version__
+from serfmp.detector.snapshot import SYNC
 from tests.harness.debian import debian_package, find_previous_release, install_package, released_package
 from tests.harness.hosts import hosts
 from tests.harness.machine import DEADLINE_S, MEMORY_MIB, machine
+from tests.harness.numbered_events import NUMBERS
 from tests.harness.programs import require
 from tests.harness.tutorial import READING, read_sections
-from tests.harness.waiting import eventually
+from tests.harness.waiting import eventually, let_pass
 from tests.manual.pages import ROOT
 from tests.packaging.pages import find_block
 
@@ -39,6 +41,8 @@ AGENT_PIDS = "pgrep --uid serfmp --full '^serfmp: |serfmp agent'"
 STORED_STATE = f"{PYTHON} stored_state.py"
 OLD_NUMBER, OLD_KINDS = 500, "value tag registration"
 """What the previous release stores. Only the value could come back from `lb`."""
+
+RESET = "user:reset=touch /run/serfmp/reset"
 
 SETTINGS_OF_LB = """event_handlers = ["member-leave,member-failed=echo $SERF_EVENT >>/var/lib/serfmp/departures"]"""
 SETTINGS_OF_WEB1 = 'tags_file = "/var/lib/serfmp/tags.json"'
@@ -231,3 +235,41 @@ def test_a_power_cut_during_writes_loses_nothing_that_was_acknowledged(cluster, 
         lb.reconnect()
         web1.attempt(f"serfmp undrain; serfmp join {lb.address}")
     wait_until(lambda: is_serving(lb), "web1 serves again")
+
+
+def test_a_power_cut_loses_no_event_that_peers_hold_and_a_handler_that_resets_its_host_runs_once(cluster):
+    lb, web1 = cluster
+    # Without a sync, as a watchdog would. QEMU then boots again on its own.
+    web1.write(
+        "/etc/serfmp/events.toml", f'event_handlers = ["user:numbered=cat >> {NUMBERS}; sync {NUMBERS}", "{RESET}"]'
+    )
+    web1.write("/etc/systemd/system/reset.service", "[Service]\nExecStart=sh -c 'echo b >/proc/sysrq-trigger'\n")
+    web1.write(
+        "/etc/systemd/system/reset.path", "[Path]\nPathExists=/run/serfmp/reset\n[Install]\nWantedBy=paths.target\n"
+    )
+    web1.run("systemctl enable --now reset.path; systemctl reload serfmp")
+    wait_until(lambda: web1.run("grep -l numbered /var/lib/serfmp/*.backlog/* || true"), "the handler has a mark")
+    web1.run("sync")
+
+    def await_numbers(last):
+        def read():
+            return web1.attempt(f"cat {NUMBERS}").stdout.split()
+
+        eventually(lambda: str(last) in read(), DEADLINE_S, f"{last} has run", ignoring=(OSError,), interval_s=1)
+        assert read() == [str(number) for number in range(last + 1)]
+
+    web1.cut_power()
+    lb.run("for number in 0 1 2; do serfmp event numbered $number; done")
+    web1.power_on()
+    await_numbers(2)
+
+    let_pass(3 * SYNC)  # an event within that time of another one can run twice
+    web1.read_console()
+    lb.run("serfmp event reset now")
+    console = []
+    wait_until(lambda: console.append(web1.read_console()) or "sysrq: Resetting" in "".join(console), "web1 resets")
+    lb.run("serfmp event numbered 3")
+    await_numbers(3)
+    wait_until(lambda: is_serving(lb), "web1 serves again")
+    assert ("".join(console) + web1.read_console()).count("sysrq: Resetting") == 1
+    assert {one["dropped"] for one in json.loads(web1.run("serfmp handlers -format=json"))["handlers"]} == {0}

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -296,6 +297,24 @@ def test_the_warning_of_a_registered_instance_is_no_outage_and_no_verdict_that_a
     assert send(http, "service/deregister/jobs:1").status == 200
     expect(page.locator("h1")).to_have_text("All is well")
     expect(row(page, "removed", "jobs jobs:1 on app")).to_be_visible()
+
+
+def test_a_handler_that_fails_and_has_lost_an_event_says_how_to_repeat_it(fleet, tab, tmp_path):
+    settings = tmp_path / "purge.toml"
+    settings.write_text(
+        'event_handlers = [{name = "purge", on = ["user"], run = "read s; sleep $s", queue = {limit = 2}}]'
+    )
+    agent = fleet.add("web2", extra=[f"-config-file={settings}"])
+    agent.event("fails", b"x")
+    page = tab.show()
+    expect(row(page, "purge", "failing")).to_be_visible()
+    for name in ("blocks", *["it's lost"] * 3):
+        agent.event(name, b"600")
+    lost = row(page, "purge", "failing")
+    expect(lost).to_contain_text("clears 10 minutes after")
+    assert shlex.split(lost.locator("code").inner_text()) == ["serfmp", "handlers", "run", "purge", "user:it's lost"]
+    page.set_viewport_size({"width": 375, "height": 720})
+    assert page.evaluate(LEGIBILITY) == []
 
 
 def test_a_failing_handler_is_on_the_overview_and_on_the_page_of_its_member(fleet, tab):

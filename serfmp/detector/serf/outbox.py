@@ -22,6 +22,7 @@ from serfmp.model.events import (
     EventsMissed,
     HandlersChanged,
     MembersChanged,
+    Outage,
     QueryReceived,
     UserEventReceived,
     WorkerNotice,
@@ -81,9 +82,9 @@ class Outbox:
                 self.subscribe(worker, self.sequence)
         self._publish(HandlersChanged(self.sequence + 1, handlers))
 
-    def missed_events(self, named: Sequence[tuple[str, int]], unnamed: int) -> None:
+    def missed_events(self, named: Sequence[tuple[str, int]], unnamed: int, outage: Outage | None) -> None:
         """Publish an `EventsMissed` notice."""
-        self._publish(EventsMissed(self.sequence + 1, named, unnamed))
+        self._publish(EventsMissed(self.sequence + 1, named, unnamed, outage))
 
     def _publish(self, event: Event | WorkerNotice) -> None:
         self.sequence = event.sequence

@@ -8,15 +8,16 @@ restart of the agent caused (`serfmp.agent.handover`).
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from serfmp.model.events import EventKind, EventsMissed, UserEventReceived
+from serfmp.model.events import EventKind, EventsMissed, Outage, UserEventReceived
 from serfmp.process.packing import pack, unpack
-from serfmp.text.plurals import counted, first_few
+from serfmp.text.plurals import counted
 
 if TYPE_CHECKING:
     from serfmp.events.handlers.ledger import Ledger
@@ -28,7 +29,6 @@ DROPPING_FOR: Final = 600.0
 NAMES_KEPT: Final = 8  # beyond it, further ones are only counted
 """Maximum number of event names that are kept for a handler's lost or unfinished runs."""
 
-_NAMES_SHOWN: Final = 3
 _NAME_LENGTH: Final = 120
 _NOTE_PREFIX: Final = "drops "
 
@@ -61,7 +61,7 @@ _TEXTS: Final = {
     DropCause.OTHER_AGENT: "a restart discarded {}, because another agent had used the snapshot",
     DropCause.EDIT: "a restart discarded {} of an edited handler that has no clear successor",
     DropCause.INTERRUPTED: "a stop interrupted {} with an unknown result",
-    DropCause.MISSED: "it missed {} while the agent was down",
+    DropCause.MISSED: "it missed {} while the agent was down or cut off",
     DropCause.MISSED_UNNAMED: "the agent missed {} that no member could name, and that may have been for this handler",
 }
 
@@ -72,6 +72,7 @@ class Loss(NamedTuple):
     cause: DropCause
     number: int
     events: Iterable[str] = ()
+    outage: Outage | None = None
 
     def describe(self) -> str:
         """Return the number, the cause and the first event names, for the log."""
@@ -85,6 +86,8 @@ class Drops(msgspec.Struct, frozen=True):
     events: tuple[str, ...] = ()
     since: float = 0.0
     expires_at: float = -math.inf
+    outage: Outage | None = None
+    """From the first stop to the last start that caused one of them."""
 
     @property
     def number(self) -> int:
@@ -95,16 +98,36 @@ class Drops(msgspec.Struct, frozen=True):
         """Return the drops after another loss."""
         earlier = self if now < self.expires_at else Drops(since=now)
         counts = earlier.counts | {loss.cause: earlier.counts.get(loss.cause, 0) + loss.number}
-        return Drops(counts, limit_names([*earlier.events, *loss.events]), earlier.since, now + DROPPING_FOR)
+        events = limit_names([*earlier.events, *loss.events])
+        times = [*(earlier.outage or ()), *(loss.outage or ())]
+        return Drops(counts, events, earlier.since, now + DROPPING_FOR, (times[0], times[-1]) if times else None)
 
     def shift(self, seconds: float) -> Drops:
         """Return the same drops on a clock that is ahead by `seconds`."""
         return msgspec.structs.replace(self, since=self.since + seconds, expires_at=self.expires_at + seconds)
 
     def describe(self) -> str:
-        """Return the number of drops for each cause, and the first event names."""
+        """Return the number of drops for each cause, the first event names, and when the agent was down."""
         text = "; ".join(_TEXTS[cause].format(counted(number, "event")) for cause, number in self.counts.items())
-        return f"{text} ({first_few(self.events, _NAMES_SHOWN)})" if self.events else text
+        if self.events:
+            text += f" ({', '.join(self.events)}{', and perhaps others' * (len(self.events) == NAMES_KEPT)})"
+        if self.outage:
+            # In UTC, because members in other time zones show this text too.
+            stop, start = (time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(max(one, 0))) for one in self.outage)
+            text += f"; the agent was down between {stop} and {start} UTC"
+        return text
+
+    def choose_event(self, spec: HandlerSpec) -> str:
+        """Return a user event to repeat with `serfmp handlers run`; empty if the drops are of other kinds.
+
+        If no name is known, it is one that the handler takes, or a placeholder.
+        """
+        known = [label for label in self.events if label.startswith("user:")]
+        if not known and DropCause.MISSED_UNNAMED not in self.counts:
+            return ""
+        whole = [label for label in known if len(label) < _NAME_LENGTH]
+        taken = [] if known else [str(one) for one in spec.patterns if one.kind is EventKind.USER and one.name]
+        return [*whole, *taken, "user:NAME"][0]
 
 
 class DropRecords:
@@ -159,6 +182,6 @@ def list_losses(spec: HandlerSpec, missed: EventsMissed) -> Iterator[Loss]:
     """Yield what a handler has lost with the events that its agent missed."""
     runs = {name: number * count_runs(spec, name) for name, number in missed.named}
     if number := sum(runs.values()):
-        yield Loss(DropCause.MISSED, number, [f"user:{name}" for name in runs if runs[name]])
+        yield Loss(DropCause.MISSED, number, [f"user:{name}" for name in runs if runs[name]], missed.outage)
     if missed.unnamed and takes_user_events(spec):
-        yield Loss(DropCause.MISSED_UNNAMED, missed.unnamed)
+        yield Loss(DropCause.MISSED_UNNAMED, missed.unnamed, (), missed.outage)

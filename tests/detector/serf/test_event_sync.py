@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from serfmp.detector.effects import AnswerStream
+from serfmp.detector.serf.event_sync import REPLAY_BYTES
 from serfmp.detector.snapshot import snapshot_lines
 from serfmp.model.events import UserEventReceived
 from serfmp.model.requests import JoinRequest
@@ -73,6 +74,15 @@ def ran(rig):
     rig.take()
     events = [getattr(effect, "event", None) for effect in rig.effects]
     return [(event.ltime, event.payload) for event in events if isinstance(event, UserEventReceived)]
+
+
+def test_a_push_pull_has_only_the_newest_events_that_peers_can_read():
+    events = [(ltime, bytes([sender]) * 9000) for ltime in range(1, 501) for sender in range(5)]
+    full, empty = node("a", events), node("b")
+    messages = carry(empty, full, begin(empty, full))
+    assert REPLAY_BYTES * 0.9 < max(map(len, messages)) < REPLAY_BYTES * 1.1
+    got = ran(empty)
+    assert got == events[-len(got) :]
 
 
 A, B, C = (1, b"a"), (2, b"b"), (2, b"c")

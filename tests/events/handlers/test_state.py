@@ -1,6 +1,7 @@
 """The verdict on a handler, from facts."""
 
 import pytest
+from msgspec.structs import replace
 
 from serfmp.events.handlers.drops import DropCause, Drops, Loss
 from serfmp.events.handlers.history import Histories
@@ -75,6 +76,14 @@ def test_the_facts_decide_state_and_remedy(case):
 @pytest.mark.parametrize("case", [name for name, (_, state, _) in CASES.items() if state in {"stuck", "failing"}])
 def test_a_verdict_does_not_change_with_time_alone(case):
     assert judge(CASES[case][0], NOW + 5) == judge(CASES[case][0], NOW)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_no_state_hides_a_loss(case):
+    lost = Drops().add(Loss(DropCause.REBOOT, 2, ["user:deploy"], (0.0, 90.0)), NOW)
+    reason = judge(replace(CASES[case][0], drops=lost), NOW).reason
+    assert "2 events (user:deploy)" in reason
+    assert "1970-01-01 00:00:00 and 1970-01-01 00:01:30 UTC" in reason
 
 
 def test_the_reason_has_the_latest_failure_and_the_state_began_with_the_first():

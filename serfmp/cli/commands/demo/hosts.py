@@ -7,13 +7,15 @@ import socketserver
 import sys
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Final
 
+from serfmp.client import Client, ClientError
 from serfmp.errors import UserError
+from serfmp.events.handlers.backlog_marks import read_marks
 from serfmp.system.sockets import prepare_to_bind
 from serfmp.testing.cluster import HOST, Cluster
 
@@ -55,6 +57,7 @@ class WebHost:
         self._broken_at: float | None = None
         self._site = cluster.directory / f"site-{name}"
         self._site.mkdir()
+        self._state = cluster.directory / f"state-{name}"
         (self._site / "release").write_bytes(b"v1")
         server = servers.enter_context(_WebServer(self.ports["web"], self._site))
         threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()
@@ -68,6 +71,7 @@ class WebHost:
             rpc_addr=self.address("rpc"),
             http_addr=self.address("http"),
             dns_addr=self.address("dns"),
+            state_dir=str(self._state),
             tags={"role": "web", "zone": ZONES[name]},
             services=[{"name": "web", "port": self.ports["web"], "check": check}],
             event_handlers=[{"name": "demo", "on": events, **handler}],
@@ -77,10 +81,17 @@ class WebHost:
         """Return this host's `host:port` address for a kind of listener, such as `http` or `rpc`."""
         return f"{HOST}:{self.ports[kind]}"
 
+    def _is_idle(self) -> bool:
+        """Return whether the next agent would find no unfinished run, such as that of `crash`, to count as a drop."""
+        with suppress(ClientError), Client(self._node.address) as client:
+            if any(handler.running or handler.queued for handler in client.handlers()):
+                return False
+        return not any(mark.runs for mark in read_marks(str(self._state / "agent")))
+
     def poll(self) -> str:
         """Crash the agent if requested, or repair the host when due. Return a message about the change, or ""."""
         node, crash, broken = self._node, self._site / "crash", self._site / "break"
-        if crash.exists():
+        if crash.exists() and self._is_idle():
             node.kill()
             crash.unlink()
         if self._broken_at is None:

@@ -11,7 +11,7 @@ export function handlerTable(rows, at, { withMember }) {
     { title: "State", cell: (row) => ui.state(row.state) },
     { title: "Since", cell: (row) => row.seconds !== null && ui.time(at - row.seconds) },
     { title: "Queue", cell: (row) => row.queued > 0 && `${ui.number(row.queued)} queued` },
-    { title: "Reason", class: "wide", cell: (row) => row.reason },
+    { title: "Reason", class: "wide", cell: (row) => [row.reason, ui.advice(row.advice)] },
   ];
   return table(columns, rows, (row) => `${row.node} ${row.name}`);
 }
