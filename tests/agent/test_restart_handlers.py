@@ -15,6 +15,7 @@ from tests.agent.test_values import write
 from tests.events.stage import process_is_there
 from tests.harness import eventually
 from tests.harness.commands import run_command
+from tests.harness.discovery import http_get
 from tests.harness.disks import small_disk
 from tests.harness.rollouts import Fleet, finish
 
@@ -235,7 +236,8 @@ def test_after_a_long_outage_the_events_of_serf_are_drops_and_the_advice_repeats
     eventually(lambda: len(read_marks(f"{tmp_path}/snapshot")) == 2, DEADLINE_S, "both handlers have a mark")
     eventually(lambda: "alive: peer" in (tmp_path / "snapshot").read_text(), DEADLINE_S, "the snapshot has the peer")
     kill(old)
-    os.utime(tmp_path / "snapshot", (1_700_000_000, 1_700_000_000))
+    for name in ("snapshot", "snapshot.backlog"):
+        os.utime(tmp_path / name, (1_700_000_000, 1_700_000_000))
     peer.event("deploy", b"v1")
     host.wait_for("on-peer", "v1")
     peer.wait_statuses({"a": "failed", "peer": "alive"}, DEADLINE_S)
@@ -251,6 +253,45 @@ def test_after_a_long_outage_the_events_of_serf_are_drops_and_the_advice_repeats
     command = re.search(r"serfmp (handlers run .*?);", finding["advice"])[1]
     assert run_command(new, *shlex.split(command), "v1").returncode == 0
     assert (host.read("done"), host.read("on-peer")) == (["v1"], ["v1"])
+
+
+def test_an_agent_without_handlers_that_restarts_before_its_join_sends_the_event_that_it_accepted(
+    launch, host, tmp_path
+):
+    host.hold.unlink()
+    peer = host.start()
+    seeds = tmp_path / "seeds"
+    seeds.write_text(f"#!/bin/sh\ntest -e {tmp_path}/is-listed && echo {peer.bind}\n")
+    seeds.chmod(0o755)
+    extra = [f"-snapshot={tmp_path}/new", f"-retry-join=exec:{seeds}", "-retry-interval=1s"]
+    old = launch.serfmp("new", extra=extra)
+    old.event("deploy", b"v1")
+    stop(old)
+    (tmp_path / "is-listed").touch()
+    launch.serfmp("new", extra=extra, bind=old.bind)
+    host.wait_for("done", "v1")
+
+
+def test_a_removed_handler_takes_its_drops_out_of_the_gauge(launch, tmp_path):
+    settings = tmp_path / "agent.toml"
+    settings.write_text('event_handlers = [{on = ["user"], run = "sleep 600", queue = {limit = 2}}, "user:x=true"]')
+    metrics = launch.options("a").rpc
+    agent = launch.serfmp("a", extra=[f"-config-file={settings}", f"-metrics-addr={metrics}", "-workers=1"])
+
+    def await_gauge(value):
+        line = f"\nserfmp_handlers_recent_drops {value}\n"
+        eventually(lambda: line in http_get(metrics, "/metrics").body.decode(), DEADLINE_S, line)
+
+    agent.event("first")
+    eventually(lambda: read_first_handler(agent).running, DEADLINE_S, "it runs")
+    for name in "abc":
+        agent.event(name)
+    await_gauge(1)
+    settings.write_text('event_handlers = ["user:x=true"]')
+    with Client(str(agent.options.rpc)) as client:
+        client.cancel_handler("sleep 600")
+        client.reload()
+    await_gauge(0)
 
 
 def test_an_agent_that_only_waits_for_its_handlers_refuses_their_calls_instead_of_hanging(host, tmp_path):

@@ -158,3 +158,12 @@ def test_the_pause_between_retries_doubles_up_to_five_minutes(feature):
         assert len(feature.host.runs) == attempts
         feature.advance(1)
         assert len(feature.host.runs) == attempts + 1
+
+
+@pytest.mark.parametrize(("policy", "lost"), [("drop-oldest", 0), ("drop-newest", 1)])
+def test_a_queue_of_one_loses_nothing_if_it_keeps_the_latest_run(feature, policy, lost):
+    feature.use_handler(queue={"limit": 1, "policy": policy})
+    for name in ("first", "second", "third"):
+        feature.submit(name)
+    assert feature.dispatcher._counters["serfmp.events.dropped"] == lost
+    assert feature.dispatcher.drops.get(feature.spec.identity).number == lost
