@@ -236,8 +236,7 @@ def test_after_a_long_outage_the_events_of_serf_are_drops_and_the_advice_repeats
     eventually(lambda: len(read_marks(f"{tmp_path}/snapshot")) == 2, DEADLINE_S, "both handlers have a mark")
     eventually(lambda: "alive: peer" in (tmp_path / "snapshot").read_text(), DEADLINE_S, "the snapshot has the peer")
     kill(old)
-    for name in ("snapshot", "snapshot.backlog"):
-        os.utime(tmp_path / name, (1_700_000_000, 1_700_000_000))
+    os.utime(tmp_path / "snapshot", (1_700_000_000, 1_700_000_000))
     peer.event("deploy", b"v1")
     host.wait_for("on-peer", "v1")
     peer.wait_statuses({"a": "failed", "peer": "alive"}, DEADLINE_S)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import signal
 import threading
@@ -275,3 +276,19 @@ def test_the_last_lines_are_written_and_a_last_failure_is_logged_at_the_end(tmp_
     [(level, text)] = writing.logs
     assert level == "ERR"
     assert "no such file" in text
+
+
+@pytest.mark.parametrize("is_holding", [False, True])
+def test_the_time_of_the_file_advances_unless_the_node_still_lacks_events(tmp_path, monkeypatch, is_holding):
+    monkeypatch.setattr(snapshot, "TOUCH", 0.01)
+    path = tmp_path / "snapshot"
+    writing = Writing(path)
+    writing.writer.save(member("a") | {"is_holding": is_holding})
+    writing.until(path.exists, "the file is written")
+    writing.writer.close(DEADLINE_S)
+    os.utime(path, (1, 1))
+    due = []
+    writing.loop.call_later(0.05, lambda: due.append(True))
+    writing.until(lambda: due, "a touch was due")
+    writing.writer.close(DEADLINE_S)
+    assert (path.stat().st_mtime == 1) == is_holding
