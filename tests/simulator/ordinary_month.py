@@ -83,7 +83,7 @@ class Server:
         self.host.snapshot = SnapshotState()
         self._snapshot_file = month.directory / name
         self._config = AgentConfig(
-            node=name, snapshot_path=str(self._snapshot_file), retry_join=SEEDS, rejoin_after_leave=True
+            node=name, snapshot_path=str(self._snapshot_file), retry_join=SEEDS, returns_after_leave=True
         )
         self._handlers = parse_handlers([{"name": "work", "on": [f"user:{takes}"], "run": "true"}])
         self._boots = 0
