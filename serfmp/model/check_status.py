@@ -40,6 +40,8 @@ class CheckStatus(msgspec.Struct, frozen=True):
     """The ID of the service instance being checked."""
     is_warning: bool = False
     """Whether the check passes with a warning, which `error` describes."""
+    note: str = ""
+    """What the last run has left unchecked although it succeeded, such as the target of a redirect."""
 
 
 class Causes(msgspec.Struct, frozen=True):

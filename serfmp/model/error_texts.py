@@ -16,5 +16,7 @@ NO_LOOKUP_ANSWER: Final = "no answer from a name server for"
 """Follows `TIMED_OUT` and a colon, if a check times out before its host is resolved."""
 NO_SUCH_HOST: Final = "lookup {}: no such host"
 HTTP_STATUS: Final = "HTTP status {}"
+AFTER_REDIRECT: Final = " after a redirect"
+"""Follows `HTTP_STATUS`, and precedes the target of the redirect."""
 
 NOT_RESOLVED: Final = "Failed to resolve {}: "

@@ -5,12 +5,14 @@ scheme says nothing: an application behind a TLS proxy calls itself `http://`. A
 port whatever the URL says, so its headers cannot reach another server.
 """
 
+import re
 from collections.abc import Collection
 from string import punctuation
 from typing import Final
 from urllib.parse import quote, urljoin, urlsplit
 
 _HTTP_PORT: Final = 80
+_LOCATION_SHOWN: Final = 100
 _LOOPBACK: Final = {"localhost", "127.0.0.1"}
 
 
@@ -37,3 +39,9 @@ def find_own_path(
     if url.scheme in {"http", "https"} and is_own_name and is_own_port:
         return (url.path or "/") + (url.query and f"?{url.query}")
     return ""
+
+
+def describe_location(location: bytes) -> str:
+    """Return the target of a redirect without its credentials, parameters and query, which may hold a session."""
+    bare = re.sub(rb"(?s)(?<=//)[^/?#]*@|[;?#].*", b"", location)
+    return quote(bare, safe=punctuation)[:_LOCATION_SHOWN] or "another query"

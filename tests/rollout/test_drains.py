@@ -3,9 +3,10 @@
 import pytest
 
 from serfmp.errors import UserError
-from serfmp.model.definitions import ServiceDefinition
-from serfmp.model.services.records import RecordedInstance
-from serfmp.rollout.cluster import KnownMember
+from serfmp.model.definitions import ServiceDefinition, Verdict
+from serfmp.model.services.records import InstanceCheck, RecordedInstance
+from serfmp.rollout.capacity import Start, Wait, judge
+from serfmp.rollout.cluster import ClusterView, KnownMember
 from serfmp.rollout.messages import TARGETS_LIMIT, decode, encode
 from serfmp.rollout.planning import RolloutOptions, make_plan
 from serfmp.services.detector.own_record import OwnRecord
@@ -70,6 +71,60 @@ def test_a_lone_second_service_needs_a_choice_that_includes_the_service_flag():
 def test_a_plan_that_needs_no_choice_says_why_hosts_stay_listed(options, drain, reason):
     made = plan(*ZONES, host("lb"), **options)
     assert (made.task.drain, made.listed_reasons) == (drain, {"a": reason, "b": reason, "lb": ""})
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "is_flush"),
+    [("web", "db", True), ("web exporter", "exporter", True), ("web", "web", False), ("web job-{}", "web", False)],
+)
+def test_only_all_hosts_of_a_service_are_a_flush(own, others, is_flush):
+    members = [
+        host(name, **dict.fromkeys((own if name in "abc" else others).format(name).split(), "")) for name in "abcde"
+    ]
+    try:
+        listed = plan(*members, nodes=["a|b|c"], parallel="100%").listed
+    except UserError:
+        listed = ()
+    assert (listed == ("all hosts run at once",) * 3) == is_flush
+
+
+def checked(name, text, *, drained=()):
+    """Return a member with instances of web, for words such as `ID+`, `ID-` and `ID!` (a warning), or `ID:TAG+`."""
+    verdicts, instances = {"+": Verdict.PASSING, "-": Verdict.CRITICAL, "!": Verdict.WARNING}, {}
+    for word in text.split():
+        id, *tags = word[:-1].split(":")
+        definition, check = (
+            ServiceDefinition(id, "web", 80, tags=tuple(tags)),
+            InstanceCheck(id, "", verdicts[word[-1]]),
+        )
+        instances[id] = RecordedInstance(definition, (check,), has_tag=id == "web")
+    record = OwnRecord(b"").build((), (), instances, passing=(), awaited=(), drained=drained).record
+    return KnownMember(name, "alive", {"serfmp": "1"}, record)
+
+
+def test_a_failing_role_is_no_substitute():
+    primary, replica = "p:primary+ r:replica-", "p:primary- r:replica+"
+    members = checked("a", primary), checked("b", replica), checked("c", replica)
+    assert plan(*members).listed == (NO_SUBSTITUTE, "", "")
+
+
+def test_a_dead_worker_does_not_suppress_the_choice():
+    with pytest.raises(UserError, match="tagged az-1"):
+        plan(checked("a", "x:az-1+ y:az-1-"), checked("b", "x:az-2+"))
+
+
+@pytest.mark.parametrize("id", ["web", "x"])
+@pytest.mark.parametrize("drained", [(), ("",)])
+@pytest.mark.parametrize(("own", "verdict"), [("+", Wait("web")), ("!", Start.DRAIN), ("-", Start.DRAIN)])
+def test_a_warning_stands_in_only_for_a_host_that_is_no_better(id, drained, own, verdict):
+    view = ClusterView([checked("a", id + own, drained=drained), checked("b", id + "!")])
+    assert judge(view, "a", ["web"]) == verdict
+
+
+@pytest.mark.parametrize(("marks", "order", "canary"), [("+!-", "cba", "a"), ("!!-", "cab", "a"), ("!+!", "acb", "b")])
+def test_failing_hosts_go_before_warnings_and_the_canary_is_among_the_best(marks, order, canary):
+    found = plan(*(checked(name, f"web{mark}") for name, mark in zip("abc", marks, strict=True)), canary=1)
+    assert ("".join(found.targets), found.targets[found.first_canary]) == (order, canary)
 
 
 def test_no_choice_is_needed_while_an_instance_is_drained():

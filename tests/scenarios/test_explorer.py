@@ -28,6 +28,13 @@ EXAMPLES = [
     (Setup("abl"), [Incident(4, Fault.FIREWALL, "b")]),
     (Setup("abl", False, "-tag", Release.CRASHES_EVERYWHERE, recoveries=(Recovery.FIX,), layout=Layout.EXPORTER), []),
     (Setup("abl", False, "-keep", Release.WORKS, Complication.ABORT, (Recovery.ADVICE,), layout=Layout.JOB), []),
+    (Setup("abl", True, "-tag", Release.CRASHES_EVERYWHERE, recoveries=(Recovery.FIX,), layout=Layout.ROLES), []),
+    (
+        Setup(
+            "abcl", False, "-tag", Release.CRASHES_EVERYWHERE, recoveries=(Recovery.FIX,), layout=Layout.WARNS_IF_DEAD
+        ),
+        [],
+    ),
 ]
 """A history for each of the `LIMITS`."""
 
@@ -139,7 +146,7 @@ def test_a_rollback_is_not_repeated_while_a_host_does_not_respond():
 
 SAMPLE = {
     *("remedies-0", "catch-up-0", "troubled-0", "troubled-4", "mistakes-0"),
-    *("obstacles-0", "deploys-2", "deploys-5", "layouts-0", "defaults-0"),
+    *("obstacles-0", "deploys-2", "deploys-5", "layouts-0", "defaults-0", "instances-0"),
 }
 """The parts that each submission runs. The others check the same rules with other flags, releases and fleets."""
 

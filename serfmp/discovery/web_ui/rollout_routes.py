@@ -38,6 +38,7 @@ from serfmp.rollout.messages import (
     NodeStatus,
     Reply,
     RolloutPlan,
+    RunState,
     Standing,
     unpack_plan,
 )
@@ -247,32 +248,39 @@ class RolloutRoutes:
         return {**fields, **_describe_list(summaries)}, len(tagged)
 
     def _show(self, rollout: str) -> Procedure[tuple[_Fields, int]]:
-        tagged = set(self._orchestration_members())
+        tagged, members = set(self._orchestration_members()), self._members()
+        gone = [one.name for one in members if one.name not in tagged and has_orchestration(one.tags)]
         try:
-            plan = self._plans.pop(rollout, None) or unpack_plan((yield from status_queries.find(rollout, tagged)))
+            known = self._plans.pop(rollout, None)
+            plan = known or unpack_plan((yield from status_queries.find(rollout, tagged, gone)))
         except (UserError, RemoteError) as error:
             return _describe_missing(rollout, str(error)), len(tagged)
         self._plans[rollout] = plan
         if len(self._plans) > FOLLOWED_LIMIT:
             del self._plans[next(iter(self._plans))]
         # Like `-show`, remember no earlier answer: a node that has died since then is `unknown`.
-        progress, members = RolloutProgress(plan), self._members()
+        progress = RolloutProgress(plan)
         yield from find_admitted(progress, members)
         living = [node for node in progress.plan.participants if node in tagged]
         progress.absorb_silence(set(progress.plan.participants) - tagged)
-        if not (yield from status_queries.refresh(progress, living)):  # they may all be restarting
-            return _describe_missing(rollout, f"No node of rollout {rollout} is responding"), len(living)
+        replies = yield from status_queries.refresh(progress, living)
         desired = read_releases(self._values.values())[0].get(plan.task.name)
         report = next_steps.verify_desired(progress.report(), desired)
-        advice = yield from next_steps.find_remedies(report, desired, members)
-        counts = report.counts
-        summary = _describe(RolloutSummary(replace(plan.task, size=len(report.nodes)), counts, (), report.status))
-        return {
+        task = replace(plan.task, size=len(report.nodes))
+        summary = _describe(RolloutSummary(task, report.counts, (), report.status))
+        fields = {
             "id": rollout,
             "error": "",
-            "rollout": {**summary, "status_text": report.status_text},
+            "rollout": {**summary, "status_text": report.status_text if replies else RunState.UNKNOWN.value},
             "nodes": [_describe_node(node, status) for node, status in report.nodes.items()],
             "absent": {**report.plan.absent, **ClusterView(members).find_absent(report.nodes)},
+        }
+        if not replies:  # they may all be restarting, so advice to resume or roll back could be wrong
+            problem = f"No node of rollout {rollout} is responding"
+            return {**fields, "problems": [problem], "remedies": [], "repair": "", "advice": []}, len(living)
+        advice = yield from next_steps.find_remedies(report, desired, members)
+        return {
+            **fields,
             "problems": [*report.problems, *report.warnings],
             "remedies": describe_steps(one.advice for one in advice.remedies),
             "repair": advice.repair,

@@ -35,7 +35,7 @@ def describe_check(check: CheckStatus) -> str:
     if check.error:
         return check.error + (f" ({check.failures} times in a row)" if check.failures > 1 else "")
     if check.is_passing:
-        return "ok"
+        return f"ok, but {check.note}" if check.note else "ok"
     if not check.at:
         return "no result yet"
     if check.held_for > 0:

@@ -49,7 +49,7 @@ class Complication(StrEnum):
 
 
 class Layout(StrEnum):
-    """The instance tags and further services of the hosts."""
+    """The instances, checks and further services of the hosts."""
 
     PLAIN = ""
     OWN_TAGS = "own tags"
@@ -64,6 +64,18 @@ class Layout(StrEnum):
     """`a` has the only instance of a second service."""
     JOB = "job"
     """A batch job is registered on `a` for the first half of each minute."""
+    WORKERS = "workers"
+    """Each host has three instances. One is always dead, and a release that does not start kills only one more."""
+    ROLES = "roles"
+    """Each host has the instances `primary` and `replica`, of which one passes: the first only on `a`."""
+    WARNS_IF_DEAD = "warns if dead"
+    """The check reports an outage as a warning, like `redis-cli ping` in Consul's form."""
+    ALWAYS_WARNS = "always warns"
+    """The check of a healthy instance warns."""
+
+
+INSTANCE_LAYOUTS: Final = (Layout.WORKERS, Layout.ROLES, Layout.WARNS_IF_DEAD, Layout.ALWAYS_WARNS)
+"""The layouts in which a host's service is more than passing or failing."""
 
 
 class Recovery(StrEnum):

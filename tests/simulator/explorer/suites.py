@@ -12,6 +12,7 @@ from tests.simulator.explorer.setups import (
     BALANCER,
     CHOICES,
     FOLLOW_ADVICE,
+    INSTANCE_LAYOUTS,
     Complication,
     Fault,
     Incident,
@@ -182,6 +183,7 @@ SUITES: Final[Mapping[str, Suite]] = {
         [
             Setup(fleet, registers, flags, release, complication, recoveries, layout=layout)
             for layout in Layout
+            if layout not in INSTANCE_LAYOUTS
             for fleet, registers, flags, (release, complication), recoveries in product(
                 ("abcdl",) if layout is Layout.ZONES else ("abl", "abcdl"),
                 _BOTH,
@@ -206,6 +208,32 @@ SUITES: Final[Mapping[str, Suite]] = {
             Setup(flags="", layout=Layout.EXPORTER),
             Setup(flags="-tag", layout=Layout.LONE_SERVICE),
             Setup(flags="-service", layout=Layout.JOB),
+        ],
+        (*_REMOTE_FAULTS, *_HOST_FAULTS, *_COMMAND_FAULTS),
+    ),
+    # Hosts with several instances or with warnings, and each bad release with its remedy.
+    "instances": Suite(
+        [
+            Setup(fleet, registers, flags, release, complication, recoveries, layout=layout)
+            for fleet, layout, registers, flags, (release, complication), recoveries in product(
+                ("abl", "abcl"),
+                INSTANCE_LAYOUTS,
+                _BOTH,
+                ("-tag", _KEEP),
+                (
+                    *product((Release.WORKS, Release.DOES_NOT_START, Release.CRASHES_EVERYWHERE), [Complication.NONE]),
+                    (Release.WORKS, Complication.LATE),
+                ),
+                ((Recovery.ADVICE,), (Recovery.FIX,)),
+            )
+        ]
+    ),
+    # A fault at each step of a deploy to such hosts.
+    "checks": Suite(
+        [
+            *(Setup(flags="-service -drain", layout=layout) for layout in INSTANCE_LAYOUTS),
+            Setup("abc", flags="", layout=Layout.ROLES),
+            Setup(registers=True, flags="-service", release=Release.DOES_NOT_START, layout=Layout.WORKERS),
         ],
         (*_REMOTE_FAULTS, *_HOST_FAULTS, *_COMMAND_FAULTS),
     ),
