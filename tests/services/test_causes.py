@@ -23,6 +23,7 @@ def failing(check="tcp", error="connection refused", service="web", **more):
         ("python SECRET:ping", "ValueError: SECRET", "ValueError"),
         ("python checks:ping", "timed out after 5 s: SECRET", "timed out after 5 s"),
         ("http /health?token=SECRET", "HTTP status 503", "HTTP status 503"),
+        ("http /", "HTTP status 404 after a redirect to /SECRET", "HTTP status 404 after a redirect"),
     ],
 )
 def test_without_a_key_only_the_agents_own_words_leave_the_node(check, error, shown):

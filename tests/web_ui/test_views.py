@@ -182,6 +182,22 @@ def test_a_rollout_is_followed_until_it_stops(fleet, tab):
     expect(page.locator("h1")).to_have_text("All is well")
 
 
+def test_a_rollout_whose_nodes_are_all_down_keeps_its_page(fleet, tab):
+    fleet.add("web2")
+    fleet.wait_alive()
+    fleet.block("v2")
+    command = fleet.spawn("web1", "deploy", "v2", "-node=web2", "-restart")
+    page = tab.show("rollouts")
+    page.get_by_role("link", name="deploy").click()
+    expect(row(page, "web2", "running")).to_be_visible()
+    fleet.agents["web2"].kill()
+    expect(page.locator("h1")).to_have_text("Rollout deploy unknown")
+    expect(row(page, "web2", "unknown")).to_be_visible()
+    fleet.restart("web2")
+    assert finish(command).returncode == 0
+    expect(page.locator("h1")).to_have_text("Rollout deploy ok")
+
+
 def test_a_host_that_lacks_the_kept_release_is_shown_with_the_reason(fleet, tab):
     assert fleet.run("web1", "deploy", "v2", "-tag=role=web", "-keep", "-force").returncode == 0
     fleet.add("web2", tags={"role": "web"}, handlers=[])

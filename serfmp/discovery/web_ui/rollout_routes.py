@@ -38,7 +38,6 @@ from serfmp.rollout.messages import (
     NodeStatus,
     Reply,
     RolloutPlan,
-    RunState,
     Standing,
     unpack_plan,
 )
@@ -271,13 +270,14 @@ class RolloutRoutes:
         fields = {
             "id": rollout,
             "error": "",
-            "rollout": {**summary, "status_text": report.status_text if replies else RunState.UNKNOWN.value},
+            "rollout": {**summary, "status_text": report.status_text},
             "nodes": [_describe_node(node, status) for node, status in report.nodes.items()],
             "absent": {**report.plan.absent, **ClusterView(members).find_absent(report.nodes)},
         }
-        if not replies:  # they may all be restarting, so advice to resume or roll back could be wrong
-            problem = f"No node of rollout {rollout} is responding"
-            return {**fields, "problems": [problem], "remedies": [], "repair": "", "advice": []}, len(living)
+        if not replies:  # they may all be restarting, so it is not `stopped`, and advice to resume could be wrong
+            error = f"No node of rollout {rollout} is responding"
+            unknown = {**summary, "status": "unknown", "status_text": "unknown"}
+            return {**fields, "error": error, "rollout": unknown, "problems": [error], "advice": []}, len(living)
         advice = yield from next_steps.find_remedies(report, desired, members)
         return {
             **fields,

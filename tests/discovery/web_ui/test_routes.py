@@ -264,6 +264,7 @@ def test_a_rollout_whose_only_node_is_restarting_is_not_called_stopped(launch, l
     fleet.agents["b"].kill()
     answer = read(directory, path, lambda answer: answer.get("rollout", {}).get("status") != "running")
     assert "responding" in answer["error"]
+    assert (answer["rollout"]["status"], answer["rollout"]["payload"], answer["advice"]) == ("unknown", "v1", [])
     fleet.restart("b")
     assert finish(command).returncode == 0
 
