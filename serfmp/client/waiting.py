@@ -119,7 +119,12 @@ def _poll(descriptors: Sequence[int], limit_s: float) -> bool:
 
 
 def raise_if_from_handler(error: Exception) -> None:
-    """Re-raise `error` if a signal handler, not a socket, raised it. SIGALRM handlers often raise `TimeoutError`."""
+    """Re-raise `error` if a signal handler, not a socket, raised it.
+
+    For example, a program limits a job with `signal.alarm`, and its handler raises `TimeoutError`. If the alarm comes
+    while the client reads, that looks like the socket's own timeout. The client would swallow it and go on waiting, so
+    the job would never end. Only the innermost frame of the traceback tells the two apart.
+    """
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next

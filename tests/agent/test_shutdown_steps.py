@@ -1,4 +1,4 @@
-"""The order and the deadlines of a shutdown (docs/internals/architecture.md#stopping), on a virtual clock."""
+"""The order and the deadlines of a shutdown (docs/internals/stopping.md), on a virtual clock."""
 
 import pytest
 
