@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, MappingView
 from functools import wraps
 from types import MethodDescriptorType
-from typing import Any, Final, TypeGuard
+from typing import Any, Final, NoReturn, TypeGuard
 
 import jinja2
 import jinja2.ext
@@ -26,12 +26,16 @@ from jinja2.utils import missing
 from serfmp.config.template import LineEnds
 from serfmp.errors import UserError
 from serfmp.render import common_filters, escapes, filters
-from serfmp.render.filters import EntryMap, Node, RoundTrip, ServiceMap, ServiceNode, TextMap
+from serfmp.render.filters import EntryMap, Node, OwnedMap, RoundTrip, ServiceMap, ServiceNode, TagMap, TextMap
 from serfmp.render.lazy_list import LazyList
-from serfmp.render.plan import HeldBackError
+from serfmp.render.plan import HeldBackError, RefusedError
+from serfmp.text.escaping import visible
 
 SELF: Final = "_self"
 """The internal name for the template variable `self`, which Jinja reserves."""
+
+REASON_LIMIT: Final = 200  # beyond it, the message is cut
+"""Maximum number of characters of the message of a template's `fail()`."""
 
 _CALLED: Final = "()"
 """Suffix that distinguishes the method call `tags.items()` from the key lookup `tags.items`."""
@@ -107,6 +111,7 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
         every = {**self.filters, **escapes.ESCAPES, **filters.FILTERS, **common_filters.FILTERS, "by_rtt": by_rtt}
         self.filters = {name: _guard(name, function) for name, function in every.items()}
         self.tests.update({**escapes.TESTS, **common_filters.TESTS})
+        self.globals["fail"] = _fail
         self.policies["json.dumps_kwargs"] = {"sort_keys": True, "default": escapes.to_plain}  # for `tojson`
 
     def begin_render(self, lazy: Mapping[str, Callable[[], object]]) -> None:
@@ -146,7 +151,7 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
             return super().getitem(obj, argument)
         if isinstance(obj, ServiceMap) or argument in obj:
             return obj[argument]
-        return self.undefined(f"'{argument}' is not set", obj)
+        return self.undefined(_describe_unset(obj, argument), obj)
 
     def _missing_field(self, node: Node, name: str) -> jinja2.Undefined:
         """Return an undefined value whose error message lists the valid fields of `node`."""
@@ -156,8 +161,24 @@ class Sandbox(jinja2.sandbox.SandboxedEnvironment):
 
     def is_safe_attribute(self, obj: object, attr: str, value: object) -> bool:
         """Let a template call `__setitem__` on lists and dicts, since Jinja has no `x[key] = value`."""
-        is_container = type(obj) in {dict, list, EntryMap, TextMap}  # `call` explains that the last is read-only
+        # `call` explains that a `TextMap` is read-only.
+        is_container = type(obj) in {dict, list, EntryMap} or isinstance(obj, TextMap)
         return (attr == "__setitem__" and is_container) or super().is_safe_attribute(obj, attr, value)
+
+
+def _fail(message: object = "no reason given") -> NoReturn:
+    """Keep the old file, because the template does not accept the cluster's state."""
+    line = visible(" ".join(str(message).split()))
+    raise RefusedError(line if len(line) <= REASON_LIMIT else f"{line[: REASON_LIMIT - 1]}…")
+
+
+def _describe_unset(entries: object, key: str) -> str:
+    if isinstance(entries, TagMap):
+        remedy = f"select the members that have it with where(tag='{key}'), or add | default('')"
+        return f"'{key}' is not set in the tags of {entries.owner}; {remedy}"
+    if isinstance(entries, OwnedMap):
+        return f"'{key}' is not set in the meta of {entries.owner}; if it is optional, add | default('')"
+    return f"'{key}' is not set"
 
 
 def _lacks(obj: object, name: object) -> TypeGuard[Node]:

@@ -1,16 +1,18 @@
 """Reports the problems of a renderer as the status of its systemd unit, where `serfmp doctor` finds them.
 
-Any user can read a unit's status, so command output goes only to the log.
+Any user can read a unit's status, so command output and errors, which may quote a value, go only to the log. The
+exception is the message of a template's `fail()`.
 """
 
 from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 
 from serfmp.client.watch import MemberWatch
+from serfmp.config.template import REFUSED
 from serfmp.system.sockets import HAS_UNIX_SOCKETS, unix_socket
 from serfmp.system.unit import RENDERER_IS_WELL
 from serfmp.text.escaping import visible
@@ -26,9 +28,12 @@ class UnitStatus:
         self._address = f"\0{path[1:]}" if path.startswith("@") else path
         self._sent = ""
 
-    def update(self, failed: Sequence[str]) -> None:
-        """Notify systemd if the status has changed. `failed` lists the files that could not be updated."""
-        text = f"cannot update {first_few(failed, 5)}" if failed else RENDERER_IS_WELL
+    def update(self, failed: Mapping[str, str]) -> None:
+        """Notify systemd if the status has changed. `failed` maps the outdated files to any `fail()` message."""
+        text = f"cannot update {first_few(sorted(failed), 5)}" if failed else RENDERER_IS_WELL
+        if refusals := sorted(set(filter(None, failed.values()))):
+            # In parentheses, because health checks match the end of the status, and a message may quote a tag.
+            text += f" ({REFUSED}{first_few(refusals, 3)})"
         if self._watch.error is not None:
             text = f"cannot reach its agent: {self._watch.error}"
         if self._address and text != self._sent:

@@ -7,14 +7,14 @@ import pytest
 
 from serfmp.config.template import LineEnds
 from serfmp.errors import UserError
-from serfmp.render.filters import Node, StatusText, TextMap
-from serfmp.render.plan import HeldBackError
-from serfmp.render.sandbox import Sandbox
+from serfmp.render.filters import Node, StatusText, TagMap, TextMap
+from serfmp.render.plan import HeldBackError, RefusedError
+from serfmp.render.sandbox import REASON_LIMIT, Sandbox
 from serfmp.render.templates import Source
 
 
 def node(name: str, status: str = "alive", **tags: str) -> Node:
-    return Node(name, f"127.0.0.{len(name)}", 7946, StatusText(status), TextMap(tags))
+    return Node(name, f"127.0.0.{len(name)}", 7946, StatusText(status), TagMap(tags, name))
 
 
 NODES = [node("a", role="web", dc="x"), node("bb", role="db"), node("ccc", "failed", role="web", dc="x")]
@@ -344,3 +344,47 @@ def test_a_template_that_is_not_utf_8_keeps_its_bytes_and_gets_a_warning(tmp_pat
     warnings = list[str]()
     assert compiled(tmp_path, "a\ncaf\udce9", warnings).render(NODES, "a", 7) == b"a\ncaf\xe9"
     assert ["not UTF-8" in warning and "(line 2)" in warning for warning in warnings] == [True]
+
+
+@pytest.mark.parametrize(
+    ("template", "reason"),
+    [
+        ("{{ fail('found ' ~ members | length) }}", "found 3"),
+        ("{% do fail('two\nlines\x1b') %}", r"two lines\x1b"),
+        ("{% from 'part.j2' import refuse %}{{ refuse() }}", "in a macro"),
+        ("{{ fail('x' * 1000) }}", "x" * (REASON_LIMIT - 1) + "…"),
+    ],
+)
+def test_a_template_refuses_with_one_short_line(tmp_path: Path, template: str, reason: str) -> None:
+    (tmp_path / "part.j2").write_text("{% macro refuse() %}{{ fail('in a macro') }}{% endmacro %}")
+    with pytest.raises(RefusedError, match=r"\.j2:1: ") as caught:
+        render(tmp_path, template)
+    assert caught.value.reason == reason
+
+
+def test_a_template_may_have_its_own_fail(tmp_path: Path) -> None:
+    assert render(tmp_path, "{% set fail = 3 %}{{ fail }}") == "3"
+
+
+@pytest.mark.parametrize(
+    ("template", "expected"),
+    [
+        ("{% for m in members %}{{ m.tags.dc }}{% endfor %}", r"member 'bb'.*where\(tag='dc'\)[^()]*\(''\)$"),
+        ("{{ members | map(attribute='tags.dc') | join }}", "member 'bb'"),
+        ("{{ members | selectattr('tags.dc', 'eq', 'x') | list }}", "member 'bb'"),
+        ("{% for m in members %}{{ m.address | host_port(m.tags.role) }}{% endfor %}", "m is member 'a'"),
+        ("{% for m in members %}\n{% set text = m.tags.role %}\n{{ text | from_json }}{% endfor %}", "member 'a'"),
+        ("{% for m in members %}{{ m.name[1] }}{% endfor %}", "member 'a'"),
+        ("{% for m in members %}{% endfor %}{{ 1 // 0 }}", "zero$"),
+    ],
+)
+def test_an_error_names_the_member_that_caused_it(tmp_path: Path, template: str, expected: str) -> None:
+    with pytest.raises(UserError, match=expected):
+        render(tmp_path, template)
+
+
+@pytest.mark.parametrize("expression", ["one.meta.version", "one.tags.role.split('-')[1]"])
+def test_an_error_names_the_instance_that_caused_it(tmp_path: Path, expression: str) -> None:
+    source = compiled(tmp_path, "{% for one in services.web %}{{ " + expression + " }}{% endfor %}")
+    with pytest.raises(UserError, match="instance 'web' on member 'a'"):
+        source.render([node("a", **{"role": "db", "svc.web": "80"})], "a", 7)
