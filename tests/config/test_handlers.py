@@ -192,3 +192,17 @@ def test_a_handler_keeps_the_identity_under_which_released_versions_stored_its_r
 def test_a_python_handler_that_shares_its_process_keeps_its_released_identity() -> None:
     (spec,) = parse_handlers([{"on": ["value"], "python": "app.py:apply"}])
     assert replace(spec, run=replace(spec.run, shares_process=True)).identity == "b333930ae581"
+
+
+@pytest.mark.parametrize(
+    ("entry", "filters"),
+    [
+        ("user:ban,user:unban", ["user:ban", "user:unban"]),
+        ("member-join, member-leave,query", ["member-join", "member-leave", "query"]),
+        ("key:a,value:b/", ["key:a", "value:b/"]),
+        ("user:a,b", ["user:a,b"]),
+    ],
+)
+def test_an_entry_of_on_may_list_several_filters(entry, filters):
+    (spec,) = parse_handlers([{"on": [entry], "run": "x"}])
+    assert list(map(str, spec.patterns)) == filters

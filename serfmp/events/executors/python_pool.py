@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from serfmp.events.executors import PreparedRun, ShortageError, StartError
+from serfmp.events.executors.sandbox_failures import explain_sandbox
 from serfmp.events.executors.stopping import await_end
 from serfmp.events.handlers.lanes import SLOTS
 from serfmp.events.handlers.results import Result, last_errors
@@ -87,6 +88,9 @@ class PythonRun(PreparedRun):
         on_end, self._on_end = self._on_end, None  # it refers to this run, which would wait for a garbage collection
         if on_end is None:
             return
+        if (result.code or result.failure) and not result.explanation:
+            is_check = self.invocation.cause.tick is not None
+            result = replace(result, explanation=explain_sandbox(result, is_check=is_check))
         self._result = result
         if (interruption := self._interruption) is None:
             on_end(result)
@@ -283,11 +287,11 @@ class HandlerProcessPool:
     def _add_process(self, spec: HandlerSpec, variables: Variables) -> None:
         process = self._start_process(spec, variables)
         self.processes.append(process)
-        process.await_import(partial(self._on_import, process, spec), partial(self._on_gone, process))
+        process.await_import(partial(self._on_import, process), partial(self._on_gone, process))
 
     # --- what processes report ----------------------------------------------------------------------------------------
 
-    def _on_import(self, process: HandlerProcess, spec: HandlerSpec, result: Result) -> None:
+    def _on_import(self, process: HandlerProcess, result: Result) -> None:
         if result.reason:
             process.retire()
             self._early_after = self.clock() + EARLY_PAUSE
@@ -296,7 +300,7 @@ class HandlerProcessPool:
             if self._waiting and self._fits(process, self._waiting[0]):
                 self._waiting.popleft().end(result)
             else:
-                output = last_errors(spec, result).decode(errors="replace")
+                output = last_errors(result).decode(errors="replace")
                 self.child.log(
                     "WARN",
                     "agent",

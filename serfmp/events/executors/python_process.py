@@ -22,9 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from msgspec.structs import replace
 
-from serfmp.events.executors.sandbox_failures import explain_sandbox
 from serfmp.events.handlers.results import Result
 from serfmp.process.loop import READ, WRITE, Timer
 from serfmp.system.programs import (
@@ -421,7 +419,7 @@ class HandlerProcess:
             errors_size=printed.size,
             failure=failure,
         )
-        on_reply(replace(result, explanation=explain_sandbox(result)) if result.reason else result)
+        on_reply(result)
 
     def _give_up(self) -> None:
         """Stop using this process, because its socket closed between calls, or it sent invalid data."""
