@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from serfmp.agent.handler_warnings import describe_tasks
 from serfmp.config.features import python_calls
 from serfmp.errors import UserError
 from serfmp.system.children import KILL, call_in_fork
@@ -81,6 +82,7 @@ def read_here(source: ConfigSource, start_directory: str) -> Reading:
     try:
         given = source.read()
         config = source.build(notes.append)
+        given.warnings += describe_tasks(config)
         if config.python_handlers or python_calls(config):
             from serfmp.agent.python_modules import Inspection  # large, and most agents have no Python handlers
 

@@ -60,7 +60,8 @@ def advise_user(config: AgentConfig, user: int | None) -> str:
         return f"a control socket or a token, {cause}. Set control_socket, or set rpc_auth and send it"
     if user == 0:  # not the group: that would also admit the clients that a container engine forwards
         who = f"the agent's user (uid {own_user()}), not the root of a user namespace"
-        return f"{who}. Run it as that user, set control_socket, or set rpc_auth and send it"
+        others = "set rpc_auth and send it, or set control_socket, which the serfmp command can use but serf cannot"
+        return f"{who}. Run it as that user, with runuser -u $(id -nu {own_user()}) -- COMMAND. Or {others}"
     who = f"root or the agent's user (uid {own_user()}), not {describe_user(user)}"
     if not (add_user := _add_to_group(config, user)):
         return f"{who}. Run it as one of them, or set rpc_auth and send it"

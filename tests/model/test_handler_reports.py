@@ -13,7 +13,7 @@ SECRET = "notify --password=hunter2"
 
 
 def handler(name, *on, state=State.OK, reason=""):
-    return HandlerStatus(name, name, list(on), SECRET, state=state, reason=reason, since=90 if reason else 0)
+    return HandlerStatus("3f2a", name, list(on), SECRET, state=state, reason=reason, since=90 if reason else 0)
 
 
 def report(handlers, name=""):
@@ -82,3 +82,12 @@ def test_failed_members_stay_selected_and_a_mistake_is_an_error():
         select_nodes(members, ["failed", "alvie"], lambda _: True)
     with pytest.raises(UserError, match="No member matches"):
         select_nodes(members, (), lambda _: False)
+
+
+@pytest.mark.parametrize(
+    ("id", "command", "found"),
+    [("sh", "sh", ["sh"]), ("3f2a", "sh", ["#1 on query:q"]), ("3f2a", "login -p secret", [])],
+)
+def test_a_handler_is_found_by_a_name_that_is_its_command_unless_that_reveals_arguments(id, command, found):
+    encoded = encode_report([HandlerStatus(id, command, ["query:q"], command)], ReportHandlers(command, 900), 0.0)
+    assert [row["name"] for row in decode_reports({"a": encoded})[0]["handlers"]] == found

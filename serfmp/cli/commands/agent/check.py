@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from serfmp.cli.agent_config import configure, import_handlers
@@ -39,9 +39,10 @@ def check_configuration(
     `values` and `errors` are the result of `read_settings`.
     """
     note = complain if form == "json" else tell
+    warnings: list[str] = []
 
     def warn(text: str) -> None:
-        note(f"==> Warning: {visible(text)}")
+        warnings.append(f"==> Warning: {visible(text)}")
 
     is_unit = dev_defaults is None and means_unit(paths, has_flags=bool(values or errors))
     variables: dict[str, str] = {}
@@ -56,18 +57,29 @@ def check_configuration(
             warn(f"an agent with these flags and variables would not read {CONFIGURATION_DIRECTORY}; {remedy}")
         source = ConfigSource(paths, values, errors, dev_defaults=dev_defaults)
     remove_secrets(os.environ)
-    _print_configuration(source, [CONFIGURATION_DIRECTORY] if is_unit else paths, form, variables, is_unit=is_unit)
+    places = [CONFIGURATION_DIRECTORY] if is_unit else paths
+    try:
+        _print_configuration(source, places, form, variables, warnings.append, is_unit=is_unit)
+    finally:  # last, or the settings would push them off the screen
+        for warning in warnings:
+            note(warning)
 
 
 def _print_configuration(
-    source: ConfigSource, paths: Sequence[str], form: str, variables: Mapping[str, str], *, is_unit: bool
+    source: ConfigSource,
+    paths: Sequence[str],
+    form: str,
+    variables: Mapping[str, str],
+    warn: Callable[[str], None],
+    *,
+    is_unit: bool,
 ) -> None:
     """Print the configuration that an agent would start with. Raise `UserError` if it is invalid.
 
     A busy port or missing handler executable causes only a warning, since it may be fixed before the agent starts.
     `variables` are those of the systemd unit, which Python handlers may need for their import.
     """
-    warn = complain if form == "json" else tell
+    note = complain if form == "json" else tell
     findings: list[Finding] = []
 
     def import_as_agent(config: AgentConfig, warnings: list[str]) -> AgentConfig:
@@ -87,10 +99,10 @@ def _print_configuration(
             warn(f"==> Warning: {finding.check}: {visible(finding.seen)}; {visible(finding.advice)}")
     if any(getattr(config, name) for name in TUNED):
         timing = diagnose_timing(config)
-        warn(f"==> {timing.check}: {timing.seen}")
+        note(f"==> {timing.check}: {timing.seen}")
     for spec in config.handlers:
         if isinstance(spec.action, PythonCall):
-            warn(visible(f"==> Python handler {spec.title}: {','.join(map(str, spec.patterns))}={spec.action.text}"))
+            note(visible(f"==> Python handler {spec.title}: {','.join(map(str, spec.patterns))}={spec.action.text}"))
     print_settings(source.rows(config), form)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from serfmp.errors import suggestion
+from serfmp.errors import advise_on_node
 from serfmp.text.filters import FilterError, find_partial_matches, query_filter
 from serfmp.text.plurals import first_few
 
@@ -43,7 +43,7 @@ def find_targets(members: Sequence[Member], nodes: Sequence[str], tags: Mapping[
     absent = {node: _describe(statuses.get(node)) for node in nodes if node not in living}
     others = statuses.keys() - set(nodes)
     warnings = [
-        f"node '{node}' {reason}{'' if node in statuses else suggestion(node, others)}"
+        f"node '{node}' {reason}{'' if node in statuses else advise_on_node(node, others, 'query')}"
         for node, reason in absent.items()
     ]
     if not living:
