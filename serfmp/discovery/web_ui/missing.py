@@ -1,4 +1,4 @@
-"""Tells the overview which services should be running on a live host, but are not."""
+"""Tells the web UI which services should be running on a live host, but are not."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ _HANDLER_RANKS: Final = {state.value: state.rank for state in State}
 
 
 class OverviewRoute:
-    """The `/overview` endpoint. `rollouts` is None without the `orchestration` setting."""
+    """The `/overview` and `/missing` endpoints. `rollouts` is None without the `orchestration` setting."""
 
     def __init__(
         self,
@@ -62,6 +62,19 @@ class OverviewRoute:
         QueryOptions(request.query, ())
         return json_response(self._describe(may_ask=self._catalog.completeness.allows(Statement.ALL_MEMBERS)))
 
+    def missing(self, request: HttpRequest, _rest: str) -> HttpResponse:
+        """Return all the missing services of which the overview has the first few. It asks only if there are any."""
+        QueryOptions(request.query, ())
+        may_ask = self._catalog.completeness.allows(Statement.ALL_MEMBERS) and bool(self._missing.by_node())
+        return json_response(to_json({"missing": self._watch_rollouts(may_ask=may_ask)[0].absent}))
+
+    def _watch_rollouts(self, *, may_ask: bool) -> tuple[RolloutNews, bool, float]:
+        """Return what is known, whether it comes from a recent survey, and the seconds until there may be more."""
+        absent = self._missing.by_node()
+        news, pause = self._rollouts().watch(absent) if self._rollouts and may_ask else (None, WATCH_PERIOD)
+        # With orchestration, only the survey tells whether a rollout is restarting a missing service.
+        return news or RolloutNews(absent=() if self._rollouts else describe_absent(absent)), bool(news), pause
+
     def first_event(self) -> bytes:
         """Return the overview as a server-sent event, without asking any member. It saves a new page one request."""
         return b"event: overview\ndata: %s\n\n" % self._describe(may_ask=False)
@@ -70,10 +83,7 @@ class OverviewRoute:
         catalog = self._catalog
         alive = {name for name, host in catalog.hosts.items() if host.member.status is MemberStatus.ALIVE}
         survey, pause = self._handlers.watch(alive) if may_ask else (None, PATIENCE)
-        absent = self._missing.by_node()
-        news, news_pause = self._rollouts().watch(absent) if self._rollouts and may_ask else (None, WATCH_PERIOD)
-        # With orchestration, only the survey tells whether a rollout is restarting a missing service.
-        known = news or RolloutNews(absent=() if self._rollouts else describe_absent(absent))
+        known, has_news, news_pause = self._watch_rollouts(may_ask=may_ask)
 
         failed = sorted(name for name, host in catalog.hosts.items() if host.member.status is MemberStatus.FAILED)
         reports = [report for report in (survey.nodes if survey else ()) if report["node"] in alive]
@@ -82,7 +92,7 @@ class OverviewRoute:
         ]
         # A member that has returned since the survey was not asked.
         has_handlers = survey and not survey.error and all(one["error"] != ABSENT for one in reports)
-        missing = "Handlers" if not has_handlers else "Rollouts" if self._rollouts and not news else ""
+        missing = "Handlers" if not has_handlers else "Rollouts" if self._rollouts and not has_news else ""
         listings = catalog.select(None)
         states = Counter(listing.state for listing in listings)
         facts = Facts(
@@ -103,7 +113,7 @@ class OverviewRoute:
             "alive": len(alive),
             "instances": len(listings),
             "passing": states[ServiceState.PASSING],
-            "running": sum(one["status_text"] == "running" for one in known.rollouts) if news else None,
+            "running": sum(one["status_text"] == "running" for one in known.rollouts) if has_news else None,
         }
         problems = {
             "failed": _first([{"node": name} for name in failed]),

@@ -34,11 +34,11 @@ from serfmp.rollout.messages import (
     ID_PATTERN,
     QUERY,
     History,
+    HostState,
     ListRuns,
     NodeStatus,
     Reply,
     RolloutPlan,
-    Standing,
     unpack_plan,
 )
 from serfmp.rollout.progress import RolloutStatus, RolloutSummary
@@ -332,9 +332,9 @@ def _find_news(
     return RolloutNews(
         rollouts=[_describe(one) for one in (*unfinished, *failed)],
         lacking=[
-            {**_describe_standing(node, standing), "release": _describe_release(report.release)}
+            {**_describe_standing(report, node), "release": _describe_release(report.release)}
             for report in desired
-            for node, standing in report.lacking.items()
+            for node in report.lacking
         ],
         in_service=[one.seen for one in troubles if one.sign is Sign.IN_SERVICE and one.rollout not in named],
         left_behind=sum(serves_other_release(report, node) for report in desired for node in report.lacking),
@@ -403,7 +403,7 @@ def _describe_desired(report: DesiredReport) -> _Fields:
         **_describe_release(release),
         "hosts": len(report.hosts),
         "installed": len(report.hosts) - len(report.lacking),
-        "lacking": [_describe_standing(node, one) for node, one in report.lacking.items()],
+        "lacking": [_describe_standing(report, node) for node in report.lacking],
         "previous": release.previous.decode(errors="replace"),
         "undoes_previous": release.undoes_previous,
         "advice": describe_steps(next_steps.advise_catch_up(report)),
@@ -414,5 +414,12 @@ def _describe_release(release: DesiredRelease) -> _Fields:
     return {"id": release.id, "name": release.name, "payload": release.payload.decode(errors="replace")}
 
 
-def _describe_standing(node: str, standing: Standing) -> _Fields:
-    return {"node": node, "state": standing.state.value, "detail": standing.detail}
+def _describe_standing(report: DesiredReport, node: str) -> _Fields:
+    standing, run = report.hosts[node], report.last_runs.get(node)
+    fields = {"node": node, "state": standing.state.value, "detail": standing.detail}
+    if standing.state is not HostState.LATER or run is None:
+        return fields
+    label = release_label(run.payload) or "without a payload"
+    subject = f"ran {label} again" if run.payload == report.release.payload else f"runs another release, {label}"
+    fate = ", which failed" if run.state in FAILURES else ", which was aborted" if run.is_rejected else ""
+    return {**fields, "detail": f"{subject}{fate} (rollout {run.id})", "last_run": run.state.value}

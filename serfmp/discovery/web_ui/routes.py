@@ -6,6 +6,7 @@ They fetch data from the detector one small batch at a time, to avoid delaying i
 from __future__ import annotations
 
 import codecs
+import re
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -68,6 +69,9 @@ PREVIEW: Final = 256
 
 CHECKS_TIMEOUT: Final = 0.9
 """Seconds to wait for the worker to report its check results."""
+
+_CONTROLS: Final = rb"[\x00-\x08\x0e-\x1a\x1c-\x1f\x7f]"
+"""The control characters other than white space and escape."""
 
 _Coordinate = tuple[list[float], float, float, float]
 
@@ -146,6 +150,7 @@ class WebUiRoutes:
                 "by": entry.by,
                 "value": _short_text(entry.value),
                 "preview": _preview(entry.value),
+                **_describe_encoding(entry.value, is_whole=bool(wanted)),
                 **({"text": entry.value.decode(errors="backslashreplace")} if wanted else {}),
             }
             for key, entry in entries
@@ -252,8 +257,29 @@ def _date_heartbeats(
 
 
 def _has_words(entry: ValueEntry, words: list[str]) -> bool:
-    text = f"{entry.key} {(entry.value or b'').decode(errors='replace')} {entry.writer} {entry.by}".lower()
+    content = _decode(entry.value or b"")[1]
+    text = f"{entry.key} {content} {entry.writer} {entry.by}".lower()
     return all(word in text for word in words)
+
+
+def _decode(value: bytes) -> tuple[str, str]:
+    """Return the likely encoding of a value, and its text. A `binary` value has none."""
+    if b"\0" not in value:  # as in git and grep. A tar file is valid UTF-8.
+        with suppress(UnicodeDecodeError):
+            return "utf-8", value.decode()
+        # Almost any bytes decode in a legacy encoding, so they must also look like text.
+        is_mostly_ascii = 2 * len(value.decode("ascii", "ignore")) >= len(value)
+        if is_mostly_ascii and not re.search(_CONTROLS, value):
+            with suppress(UnicodeDecodeError):
+                return "latin-1", value.decode("cp1252")  # as browsers read Latin-1
+    return "binary", ""
+
+
+def _describe_encoding(value: bytes, *, is_whole: bool) -> dict[str, str]:
+    encoding, text = _decode(value)
+    if encoding != "latin-1":
+        return {"encoding": encoding}
+    return {"encoding": encoding, "latin1": text if is_whole or len(text) <= PREVIEW else f"{text[:PREVIEW]}…"}
 
 
 def _preview(value: bytes) -> str | None:

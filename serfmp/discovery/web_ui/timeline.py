@@ -11,10 +11,11 @@ from typing import Final
 
 from msgspec import Struct, structs
 
+from serfmp.model.definitions import RECORD_TAG
 from serfmp.model.members import Member, MemberStatus
-from serfmp.model.owned_tags import ORCHESTRATION_TAG, has_orchestration
+from serfmp.model.owned_tags import ORCHESTRATION_TAG, ORCHESTRATION_VALUE
 from serfmp.model.services.changes import find_changes
-from serfmp.model.services.instances import Instance, ServiceState, instances_of, ordinary_tags
+from serfmp.model.services.instances import DRAIN_TAG, TAG_PREFIX, Instance, ServiceState, instances_of
 
 CHANGES_LIMIT: Final = 400  # beyond it, the oldest is dropped
 """Maximum number of member changes in the web UI's timeline, and of service changes.
@@ -43,6 +44,12 @@ CATCH_UP_TIME: Final = 10.0
 AGE_LIMIT: Final = 24 * 3600.0  # beyond it, it is dropped
 """Maximum age in seconds of an entry in the web UI's timeline."""
 
+INTERNAL_TAGS: Final = {DRAIN_TAG: "1", ORCHESTRATION_TAG: ORCHESTRATION_VALUE, RECORD_TAG: None}
+"""The tags that agents set and the web UI hides, beside those of services. Any other value is an operator's own tag.
+
+None stands for any value. The browser gets this list in its snapshot.
+"""
+
 _KINDS: Final = {MemberStatus.ALIVE: "join", MemberStatus.LEFT: "leave", MemberStatus.FAILED: "failed"}
 
 
@@ -59,6 +66,8 @@ class TimelineEntry(Struct, frozen=True, gc=False):
     number: int = 0
     text: str = ""
     since: float = 0.0
+    elapsed: float = 0.0
+    superseded: int = 0
 
 
 class Timeline:
@@ -71,6 +80,8 @@ class Timeline:
         self._numbers = count(1)
         self._ticked_at = self.began = clock()
         """When the history began. Nothing earlier is known, because a restart of this process loses it."""
+        self._elapsed = 0.0
+        """Seconds from the beginning to the last tick. It orders the entries even if the clock is set back."""
         self._gap = TimelineEntry(-math.inf, "gap")
         self.dropped_until: dict[str, float] = {}
         """For each group that has lost entries, the time of the last one. The group is complete after that."""
@@ -79,21 +90,25 @@ class Timeline:
 
     def entries(self) -> list[TimelineEntry]:
         """Return all entries, the oldest first."""
-        return sorted(chain(*self._groups.values()), key=attrgetter("number"))
+        return sorted(chain(*self._groups.values()), key=attrgetter("elapsed", "number"))
 
     def tick(self) -> None:
         """Note that this process is running. Add a gap if it was not, as on a paused or suspended host."""
         now = self._clock()
         last, self._ticked_at = self._ticked_at, now
+        self._elapsed += max(0.0, now - last)
         if now - last > GAP_TIME:
             # A host that stalls again and again may not have caught up in between.
             since = self._gap.since if last - self._gap.at < CATCH_UP_TIME else last
-            self._gap = TimelineEntry(now, "gap", number=next(self._numbers), since=since)
+            self._gap = TimelineEntry(now, "gap", number=next(self._numbers), since=since, elapsed=self._elapsed)
             self._append("member", self._gap)
 
-    def add_event(self, name: str, payload: bytes = b"") -> None:
-        """Note a user event."""
-        self._add("event", "event", payload.decode(errors="backslashreplace"), name=name)
+    def add_event(self, name: str, payload: bytes = b"", age: float = 0.0, superseded: int = 0) -> None:
+        """Note a user event that arrived `age` seconds ago, and for which coalescing discarded `superseded` others."""
+        entry = self._make("event", payload.decode(errors="backslashreplace"), name=name)
+        self._append(
+            "event", structs.replace(entry, at=entry.at - age, elapsed=entry.elapsed - age, superseded=superseded)
+        )
 
     def add_change(self, old: Member | None, new: Member) -> None:
         """Note the new status of a member and, if it is alive, its changed tags and instances."""
@@ -107,11 +122,14 @@ class Timeline:
         if old is not None and (tags := _describe_tag_changes(old, new)):
             self._add("tags", "tags", tags, node=new.name)
         before, after = map(_service_states, find_changes(None if has_new_status else old, new))
-        # A join already suggests that the member's instances pass, so only the others get an entry.
+        # A join already suggests that the member's instances pass, so only the others get an entry, and those whose
+        # last entry says otherwise.
         if has_new_status:
             # A member that has left has no instances, but its tags and its record still tell which it had.
             had = _service_states(instances_of(structs.replace(old, status=new.status))) if old else {}
             before = dict.fromkeys(had | after, ServiceState.PASSING.value)
+            last = {(one.name, one.id): one.state for one in self._groups["service"] if one.node == new.name}
+            before |= {key: state for key, state in last.items() if after.get(key) == ServiceState.PASSING}
         for (service, id), state in sorted((dict.fromkeys(before, "removed") | after).items() - before.items()):
             self._add("service", "service", node=new.name, name=service, state=str(state), id=id)
 
@@ -122,11 +140,15 @@ class Timeline:
                 self._drop_oldest(group)
 
     def _add(self, group: str, kind: str, text: str = "", /, **fields: str) -> None:
+        self._append(group, self._make(kind, text, **fields))
+
+    def _make(self, kind: str, text: str, /, **fields: str) -> TimelineEntry:
         self.tick()  # after a pause, input is read before timers run
         now, detail = self._ticked_at, _one_line(text)
         since = self._gap.since if now - self._gap.at < CATCH_UP_TIME else 0.0
         fields |= {"detail": detail, "text": "" if detail == text.strip() else text}
-        self._append(group, TimelineEntry(now, kind, number=next(self._numbers), since=since, **fields))
+        number = next(self._numbers)
+        return TimelineEntry(now, kind, number=number, since=since, elapsed=self._elapsed, superseded=0, **fields)
 
     def _append(self, group: str, entry: TimelineEntry) -> None:
         entries = self._groups[group]
@@ -155,10 +177,8 @@ def _describe_tag_changes(old: Member, new: Member) -> str:
 
 
 def _shown_tags(member: Member) -> dict[str, str]:
-    tags = ordinary_tags(member.tags)
-    if has_orchestration(tags):
-        del tags[ORCHESTRATION_TAG]
-    return tags
+    internal = {key for key, value in INTERNAL_TAGS.items() if value in {member.tags.get(key), None}}
+    return {key: value for key, value in member.tags.items() if not (key in internal or key.startswith(TAG_PREFIX))}
 
 
 def _service_states(instances: list[Instance]) -> dict[tuple[str, str], str]:

@@ -114,3 +114,21 @@ def test_an_old_entry_expires():
     timeline.on_drop.append(lambda entry: reports.append(entry.name))
     timeline.expire()
     assert ([one.name for one in timeline.entries()], reports) == (["new"], ["old"])
+
+
+@pytest.mark.parametrize("old", [member("failed", {"svc.web": "80:down"}), None], ids=["failed", "reaped"])
+def test_an_instance_that_was_failing_passes_when_its_member_returns(old):
+    timeline = Timeline(lambda: 0.0)
+    timeline.add_change(member("alive"), member("alive", {"svc.web": "80:down"}))
+    timeline.add_change(old, member("alive"))
+    timeline.add_change(member("failed"), member("alive"))
+    assert [entry.state or entry.kind for entry in timeline.entries()] == ["failing", "join", "passing", "join"]
+
+
+def test_a_coalesced_event_stands_at_its_arrival_even_after_the_clock_was_set_back():
+    timeline = Timeline(iter([1000.0, 1002.0, 500.0, 502.0, 503.0]).__next__)
+    timeline.add_change(None, member("alive"))
+    timeline.tick()
+    timeline.add_change(member("alive"), member("alive", WEB | {"cfg": "2"}))
+    timeline.add_event("reload", age=1.5, superseded=2)
+    assert [(one.kind, one.at) for one in timeline.entries()] == [("join", 1002), ("event", 501.5), ("tags", 502)]

@@ -15,14 +15,14 @@ export const idOf = ({ id, service }) => id || service;
 /** Return a text that no other instance has. Services and IDs have no spaces. */
 export const keyOf = (instance) => `${instance.service} ${idOf(instance)} ${instance.node}`;
 
-/** Return the tags of a member as pairs, without those by which it announces its services and orchestration. */
+/** Return the tags of a member as pairs, without those that its agent has set. */
 export function ordinaryTags(member) {
-  const announcing = new Set(["svc-record", ...[...member.instances.values()].map(({ service }) => `svc.${service}`)]);
+  const announcing = new Set([...member.instances.values()].map(({ service }) => `svc.${service}`));
   // On other members, a `svc.` tag without an instance is invalid, which the operator should see.
   const isGone = member.status === "left" || member.status === "leaving";
-  const isInternal = ([key, value]) =>
-    announcing.has(key) || (isGone && key.startsWith("svc.")) || (key === "serfmp" && value === "1");
-  const tags = Object.entries(member.tags).filter((tag) => !isInternal(tag));
+  const tags = Object.entries(member.tags).filter(
+    ([key]) => !announcing.has(key) && !(isGone && key.startsWith("svc.")),
+  );
   return tags.sort(([a], [b]) => compare(a, b));
 }
 
@@ -61,6 +61,8 @@ export class Cluster {
   timelineDropped = {};
 
   #sorted;
+  /** The agent's list of the tags to hide, each with its value, or null for any. */
+  #internalTags = new Map();
 
   /** Return the members in the order of their names. */
   sortedMembers() {
@@ -91,13 +93,17 @@ export class Cluster {
           timelineDropped: data.timeline_dropped,
         });
         this.#sorted = undefined;
+        this.#internalTags = new Map(Object.entries(data.internal_tags));
         for (const member of data.members) this.apply("member", member);
         for (const instance of data.services) this.apply("service", instance);
         this.firstOverview = firstOverview;
         break;
-      case "member":
-        Object.assign(this.#change(data.name), data);
+      case "member": {
+        const isShown = ([key, value]) => ![value, null].includes(this.#internalTags.get(key));
+        const tags = Object.fromEntries(Object.entries(data.tags).filter(isShown));
+        Object.assign(this.#change(data.name), data, { tags });
         break;
+      }
       case "member-removed":
         this.members.delete(data.name);
         this.#sorted = undefined;
@@ -118,7 +124,8 @@ export class Cluster {
         this.outages = data.outages;
         break;
       case "timeline":
-        this.timeline.push(data);
+        // A coalesced event comes late, and belongs before what has happened since its arrival.
+        this.timeline.splice(this.timeline.findLastIndex(({ elapsed }) => elapsed <= data.elapsed) + 1, 0, data);
         break;
       case "timeline-dropped":
         this.timeline = this.timeline.filter(({ number }) => !data.numbers.includes(number));

@@ -4,7 +4,7 @@ import { groupBy, keyOf, natural, ordinaryTags } from "./cluster.js";
 import { html } from "./dom.js";
 import { memberHandlers } from "./handlers.js";
 import { href } from "./route.js";
-import { causeColumns, INSTANCE, idColumns, labelColumns, localChecks } from "./services.js";
+import { causeColumns, INSTANCE, idColumns, labelColumns, localChecks, missingCard } from "./services.js";
 import { pagedTable, table } from "./table.js";
 import { recentTable } from "./timeline.js";
 import * as ui from "./widgets.js";
@@ -123,6 +123,9 @@ export function memberView({ cluster, agent, route }) {
   return [
     html("h1", {}, name, " ", ui.state(member.status)),
     ui.card(null, null, ui.body(facts)),
+    missingCard(agent, (rows) =>
+      rows.filter(({ nodes }) => nodes.includes(name)).map((row) => ({ ...row, nodes: [name] })),
+    ),
     ui.card(`What ${cluster.node} has observed`, null, ui.answer(pollWhy(agent, name), explanation)),
     instances.length > 0 && ui.card("Services", null, table(columns, instances, keyOf)),
     isLocal && instances.length > 0 && localChecks(cluster, agent),

@@ -6,7 +6,7 @@ import { handlerTable } from "./handlers.js";
 import { MEMBER, pollWhy } from "./members.js";
 import { lackingTable, rolloutTable } from "./rollouts.js";
 import { href } from "./route.js";
-import { departedCard, instanceColumns } from "./services.js";
+import { departedCard, instanceColumns, missingTable } from "./services.js";
 import { table } from "./table.js";
 import { recentTable } from "./timeline.js";
 import * as ui from "./widgets.js";
@@ -45,14 +45,6 @@ function silentTable(rows) {
   return table(columns, rows, (row) => row.node);
 }
 
-function missingTable(rows) {
-  const columns = [
-    { title: "Problem", cell: (row) => row.text },
-    { title: "What to do", class: "wide", cell: (row) => ui.advice(row.advice) },
-  ];
-  return table(columns, rows, (row) => row.text);
-}
-
 /** The agent knows when it will next have news that the stream lacks. */
 const askedPause = ({ pause }) => 1000 * pause;
 
@@ -68,7 +60,6 @@ export function overviewView({ cluster, agent }) {
       table(instanceColumns(agent, rows), rows, keyOf),
     );
   const allHandlers = html("span", {}, "See all with ", ui.code("serfmp handlers -cluster"));
-  const allMissing = html("span", {}, "See all with ", ui.code("serfmp doctor"));
   const advice = ["Add a member with ", ui.code("serfmp join ADDRESS"), "."];
   return [
     unknown || banner(data.verdict),
@@ -79,7 +70,7 @@ export function overviewView({ cluster, agent }) {
     instanceCard("Instances out of service", problems.down),
     instanceCard("Instances with a warning", problems.warned),
     departedCard(cluster.outages),
-    problemCard("Missing services", problems.missing, allMissing, missingTable),
+    problemCard("Missing services", problems.missing, href("services"), missingTable),
     problemCard("Handlers", problems.handlers, allHandlers.cloneNode(true), (rows) =>
       handlerTable(rows, problems.handlers.at, { withMember: true }),
     ),

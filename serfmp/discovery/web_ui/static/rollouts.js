@@ -37,10 +37,16 @@ export const rolloutTable = (rollouts) => table(ROLLOUT_COLUMNS, rollouts, (roll
 
 const releaseName = ({ name, payload }) => [name, " ", payload && ui.code(payload)];
 
+/** A host that a later rollout took off the desired release is as well as that run. */
+function standing({ state, last_run: run }) {
+  if (!run) return ui.state(state);
+  return run === "ok" ? ui.state(state, "other release") : ui.state(run);
+}
+
 const LACKING_COLUMNS = [
   { title: "Node", cell: (row) => ui.memberLink(row.node) },
   { title: "Lacks", class: "labeled", cell: (row) => releaseName(row.release) },
-  { title: "State", cell: (row) => ui.state(row.state) },
+  { title: "State", cell: standing },
   { title: "Reason", class: "wide", cell: (row) => row.detail },
 ];
 

@@ -3,7 +3,7 @@
 import { idOf, keyOf, natural } from "./cluster.js";
 import { html } from "./dom.js";
 import { href } from "./route.js";
-import { pagedTable, table } from "./table.js";
+import { filterShown, pagedTable, table, textOf } from "./table.js";
 import * as ui from "./widgets.js";
 
 function hostAndPort({ address, port }) {
@@ -18,7 +18,9 @@ function labelsOf({ tags, meta }) {
 
 /** Return the column with the IDs, or none if each is the name of its service. */
 export function idColumns(rows) {
-  return rows.some((row) => idOf(row) !== row.service) ? [{ title: "ID", cell: (row) => ui.tags([idOf(row)]) }] : [];
+  return rows.some((row) => idOf(row) !== row.service)
+    ? [{ title: "ID", class: "id", cell: (row) => ui.tags([idOf(row)]) }]
+    : [];
 }
 
 /** Return the column with tags and meta, or none if no instance has any. */
@@ -75,13 +77,29 @@ export function instanceColumns(agent, instances, more = []) {
   return [service, ...idColumns(instances), ...Object.values(others), ...more, ...causeColumns(agent, instances)];
 }
 
+const someMembers = (names) => ui.chips([...names.slice(0, 5).map(ui.memberLink), ...(names.length > 5 ? ["…"] : [])]);
+
+const MISSING_COLUMNS = [
+  INSTANCE.service,
+  { title: "Missing on", class: "labeled", cell: (row) => someMembers(row.nodes) },
+  { title: "Problem", class: "wide", cell: (row) => row.text },
+  { title: "What to do", class: "wide third", cell: (row) => ui.advice(row.advice) },
+];
+
+export const missingTable = (rows) => table(MISSING_COLUMNS, rows, (row) => row.text);
+
+/** Return a card with the services that should be running on some hosts, but are not. `select` chooses among them. */
+export function missingCard(agent, select) {
+  const rows = select(agent.poll("missing").data?.missing ?? []);
+  return rows.length > 0 && ui.card("Missing services", null, missingTable(rows));
+}
+
 /** Return a card about the services whose members have all left, if there are any. */
 export function departedCard(outages) {
   const rows = outages.filter(({ left }) => left.length);
-  const some = ({ left }) => ui.chips([...left.slice(0, 5).map(ui.memberLink), ...(left.length > 5 ? ["…"] : [])]);
   const columns = [
     INSTANCE.service,
-    { title: "Members that have left", cell: some },
+    { title: "Members that have left", cell: (row) => someMembers(row.left) },
     { title: "What to do", class: "wide", cell: (row) => ui.advice(row.advice) },
   ];
   const listed = table(columns, rows, (row) => row.service);
@@ -124,6 +142,7 @@ function took(seconds) {
 export function servicesView({ cluster, agent, route }) {
   const services = [...cluster.tallies];
   const title = html("h1", {}, "Services ", ui.faint(ui.number(services.length)));
+  const missing = missingCard(agent, (rows) => filterShown(route, MISSING_COLUMNS, rows));
   if (!services.length) {
     const advice = [
       "Start an agent with ",
@@ -136,7 +155,7 @@ export function servicesView({ cluster, agent, route }) {
       null,
       cluster.doubt ? ui.empty("No known services") : ui.empty("No member offers a service", advice, "."),
     );
-    return [title, departedCard(cluster.outages) || none];
+    return [title, missing, departedCard(cluster.outages) || (!missing && none)];
   }
   const all = services.map(([name, states]) => ({ name, states }));
   const worst = ({ states }) => Math.min(...states.map(([state]) => ui.rankOf(state)));
@@ -149,11 +168,13 @@ export function servicesView({ cluster, agent, route }) {
   return [
     title,
     ui.controls(ui.search(route, "name or state")),
-    ui.card(
-      null,
-      null,
-      pagedTable(route, columns, rows, (row) => row.name, "name"),
-    ),
+    missing,
+    (rows.length > 0 || !missing) &&
+      ui.card(
+        null,
+        null,
+        pagedTable(route, columns, rows, (row) => row.name, "name"),
+      ),
     departedCard(cluster.outages),
     cluster.members.get(cluster.node)?.instances.size > 0 && localChecks(cluster, agent),
   ];
@@ -161,14 +182,18 @@ export function servicesView({ cluster, agent, route }) {
 
 const searchText = (one) => [one.service, one.node, one.id, one.state, hostAndPort(one), ...labelsOf(one)].join(" ");
 
+/** Return the instances that match the filter, also by what the column of `causes` shows. */
+const matching = (route, instances, causes) =>
+  route.filter(instances, (one) => `${searchText(one)} ${textOf(causes, one)}`);
+
 export function instancesView({ cluster, agent, route }) {
   const state = route.get("state");
   const chosen = cluster.instances().filter((one) => !state || state.split(",").includes(one.state));
-  const rows = route.filter(chosen, searchText);
+  const rows = matching(route, chosen, causeColumns(agent, chosen));
   return [
     html("h1", {}, "Instances ", ui.faint(ui.number(rows.length))),
     ui.controls(
-      ui.search(route, "service, node, ID, address or tag"),
+      ui.search(route, "service, node, ID, address, tag or cause"),
       ui.choice("State", "state", ["", "passing", "warning", "failing", "draining", "unreachable"], state),
     ),
     ui.card(null, null, pagedTable(route, instanceColumns(agent, rows, labelColumns(rows)), rows, keyOf, "state")),
@@ -179,24 +204,31 @@ export function serviceView({ cluster, agent, route }) {
   const name = route.get("name").toLowerCase();
   const instances = cluster.instances().filter((instance) => instance.service === name);
   const title = html("h1", {}, name || "Service");
+  const missing = missingCard(agent, (rows) => rows.filter(({ service }) => service === name));
   if (!instances.length) {
     const text = cluster.doubt ? "No known instances" : "No member offers this service";
     const none = ui.card(null, null, ui.empty(text, ui.link(href("services"), "See all")));
-    return [title, departedCard(cluster.outages.filter(({ service }) => service === name)) || none];
+    return [
+      title,
+      missing,
+      departedCard(cluster.outages.filter(({ service }) => service === name)) || (!missing && none),
+    ];
   }
   const node = { ...INSTANCE.node, sort: "node", key: (instance) => cluster.members.get(instance.node).order };
+  const causes = causeColumns(agent, instances, { service: name });
   const columns = [
     node,
     ...idColumns(instances),
     INSTANCE.state,
     INSTANCE.address,
     ...labelColumns(instances),
-    ...causeColumns(agent, instances, { service: name }),
+    ...causes,
   ];
-  const listed = pagedTable(route, columns, route.filter(instances, searchText), keyOf, "state");
+  const listed = pagedTable(route, columns, matching(route, instances, causes), keyOf, "state");
   return [
     title,
-    ui.controls(ui.search(route, "node, ID, state, address or tag")),
+    ui.controls(ui.search(route, "node, ID, state, address, tag or cause")),
+    missing,
     ui.card("Instances", ui.tally(cluster.tallies.get(name) ?? []), listed),
     instances.some((instance) => instance.node === cluster.node) && localChecks(cluster, agent, name),
   ];

@@ -25,10 +25,14 @@ function headCell(column, content, direction) {
   return html("th", { scope: "col", class: column.class?.replace("mono", ""), "aria-sort": direction }, content);
 }
 
+/** Return the text that these columns show for a row. */
+export function textOf(columns, row) {
+  return columns.map((column) => html("td", {}, column.cell(row)).textContent).join(" ");
+}
+
 /** Return the rows whose cells have the words of the filter. It builds every cell. */
 export function filterShown(route, columns, rows) {
-  const shown = (row) => columns.map((column) => html("td", {}, column.cell(row)).textContent);
-  return route.filter(rows, (row) => shown(row).join(" "));
+  return route.filter(rows, (row) => textOf(columns, row));
 }
 
 export function nothingMatches(route) {

@@ -33,13 +33,14 @@ function when({ kind, at, since }) {
   return since && kind !== "gap" ? [ui.faint("between "), ui.time(since), ui.faint(" and "), ui.time(at)] : ui.time(at);
 }
 
-function subject({ kind, node, name, id, detail, text: whole, at, since }) {
+function subject({ kind, node, name, id, detail, text: whole, at, since, superseded }) {
   if (kind === "gap") {
     const effect = "It learned of changes late and in any order, and may have missed some.";
     return ["This agent was paused or stalled from ", ui.time(since), " to ", ui.time(at), ". ", effect];
   }
   const text = detail && [" ", expandable(detail, whole)];
-  if (kind === "event") return ["User event ", ui.code(name), text];
+  const burst = superseded > 0 && ui.faint(` (${ui.number(superseded + 1)} events merged into one)`);
+  if (kind === "event") return ["User event ", ui.code(name), burst, text];
   const instance = id && id !== name && [" ", ui.code(id)];
   if (kind === "service") return ["Service ", ui.serviceLink(name), instance, " on ", ui.memberLink(node)];
   return ["Member ", ui.memberLink(node), text];

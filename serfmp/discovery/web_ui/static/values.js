@@ -3,8 +3,12 @@
 import { natural } from "./cluster.js";
 import { html } from "./dom.js";
 import { href } from "./route.js";
-import { pagedTable } from "./table.js";
+import { filterShown, pagedTable } from "./table.js";
 import * as ui from "./widgets.js";
+
+const PREVIEW_LINES = 5;
+
+const valueLink = ({ key }, ...children) => ui.link(href("value", { name: key }), children);
 
 const COLUMNS = [
   { title: "Key", class: "wide", sort: "key", key: (value) => natural(value.key), cell: (value) => ui.code(value.key) },
@@ -28,17 +32,33 @@ const COLUMNS = [
   { title: "Size", class: "number", sort: "size", key: (one) => one.size, cell: (one) => ui.count(one.size, "byte") },
 ];
 
-const isCut = ({ preview }) => preview?.endsWith("…");
+/** Return the first lines of a value, with an ellipsis if more follows. */
+function excerpt({ encoding, latin1, preview }) {
+  const text = encoding === "binary" ? "" : (latin1 ?? preview);
+  const lines = text.replace(/\n$/, "").split("\n");
+  return lines.length > PREVIEW_LINES ? `${lines.slice(0, PREVIEW_LINES).join("\n")}…` : text;
+}
+
+const isCut = (value) => excerpt(value).endsWith("…");
 
 function content(value) {
-  if (value.preview === null) return ui.faint("binary");
-  const more = isCut(value) && [" ", ui.link(href("value", { name: value.key }), "Show all")];
-  return value.preview === "" ? ui.faint("empty") : html("div", { class: "content" }, ui.code(value.preview), more);
+  if (value.encoding === "binary") return [ui.faint("binary"), " ", valueLink(value, "Details")];
+  if (!value.size) return ui.faint("empty");
+  const note = value.encoding === "latin-1" && ui.faint(" Latin-1");
+  const more = isCut(value) && [" ", valueLink(value, "Show all")];
+  return html("div", { class: "content" }, ui.code(excerpt(value)), note, more);
+}
+
+function whole({ key, encoding, latin1, text }) {
+  if (encoding === "binary")
+    return ui.paragraph("This value is binary. To read it, run ", ui.code(`serfmp value get ${key} > FILE`), ".");
+  const note = encoding === "latin-1" && ui.paragraph(ui.faint("This value is not UTF-8, so it is shown as Latin-1."));
+  return [note, html("pre", {}, latin1 ?? text)];
 }
 
 /** Return the values that match the filter, or that the agent has `found` for it. */
 function matching(route, values, found) {
-  const shown = route.filter(values, (value) => `${value.key} ${value.preview ?? ""} ${value.writer} ${value.by}`);
+  const shown = filterShown(route, COLUMNS, values);
   const keys = new Set([...found, ...shown].map(({ key }) => key));
   return values.filter(({ key }) => keys.has(key));
 }
@@ -67,7 +87,7 @@ export function valueView({ cluster, agent, route }) {
   const show = ({ values: [value] }) => {
     if (!value) return ui.empty("Value not found", ui.link(href("values"), "See all"));
     const facts = COLUMNS.slice(2).map(({ title, cell }) => [title, cell(value)]);
-    return [ui.body(ui.facts(facts)), ui.body(html("pre", {}, value.text))];
+    return [ui.body(ui.facts(facts)), ui.body(whole(value))];
   };
   const poll = agent.poll(`values?${new URLSearchParams({ key })}`);
   return [html("h1", {}, key), ui.card(null, null, ui.answer(poll, show))];
