@@ -55,3 +55,16 @@ def test_a_reload_and_the_end_of_a_check_warn_of_a_missing_task_and_a_name_with_
     warnings = [line for line in lines if line.startswith("==> Warning")]
     assert any("'ban,unban'" in line for line in warnings)
     assert lines[-len(warnings) :] == warnings
+
+
+def test_doctor_names_an_address_that_nobody_reaches_instead_of_the_keyring(launch, loopback, tmp_path):
+    keyring, private = tmp_path / "keyring", loopback.endpoint()
+    keyring.write_text('["cg8StVXbQJ0gPvMd9o7yrg=="]')
+    flags = [f"-keyring-file={keyring}"]
+    seed = launch.serfmp("seed", extra=flags)
+    hidden = launch.serfmp("hidden", join=[seed], extra=[*flags, f"-advertise={private}"])
+    findings = {
+        one["check"]: one for one in json.loads(run_command(hidden, "doctor", "-format=json").stdout)["findings"]
+    }
+    assert f"{private.host}; behind NAT" in findings["udp back"]["advice"]
+    assert findings["keys"]["status"] == "skipped"

@@ -7,6 +7,7 @@ from playwright.sync_api import expect
 
 from tests.harness.browser import DEADLINE_MS, PROGRAM, Tab, start_browser
 from tests.harness.programs import require
+from tests.harness.rollouts import Fleet
 
 
 @pytest.fixture(scope="module")
@@ -33,3 +34,15 @@ def open_tab(browser, launch):
     for tab, tolerated in tabs:
         assert [error for error in tab.errors if not (tolerated and tolerated in error)] == []
         assert [url for url in tab.requests if not url.startswith(tab.url)] == []
+
+
+@pytest.fixture
+def fleet(browser, launch, tmp_path):
+    return Fleet(launch, tmp_path / "fleet")
+
+
+@pytest.fixture
+def tab(fleet, loopback, open_tab):
+    http = loopback.endpoint()
+    fleet.add("own", extra=[f"-http-addr={http}"])
+    return open_tab(http, tolerated="net::ERR_")

@@ -15,21 +15,9 @@ from serfmp.discovery.web_ui.timeline import GAP_TIME
 from tests.harness import eventually
 from tests.harness.commands import LIMIT_S, run_command
 from tests.harness.consul import send
-from tests.harness.rollouts import Fleet, finish
+from tests.harness.rollouts import finish
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.fixture
-def fleet(browser, launch, tmp_path):
-    return Fleet(launch, tmp_path / "fleet")
-
-
-@pytest.fixture
-def tab(fleet, loopback, open_tab):
-    http = loopback.endpoint()
-    fleet.add("own", extra=[f"-http-addr={http}"])
-    return open_tab(http, tolerated="net::ERR_")
 
 
 def rows(page, *texts):

@@ -8,23 +8,10 @@ from playwright.sync_api import expect
 
 from serfmp.client import Client
 from tests.harness.commands import run_command
-from tests.harness.rollouts import Fleet
 from tests.web_ui.test_completeness import configure, rows
 from tests.web_ui.test_views import assert_legible
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.fixture
-def fleet(browser, launch, tmp_path):
-    return Fleet(launch, tmp_path / "fleet")
-
-
-@pytest.fixture
-def tab(fleet, loopback, open_tab):
-    http = loopback.endpoint()
-    fleet.add("own", extra=[f"-http-addr={http}"])
-    return open_tab(http, tolerated="net::ERR_")
 
 
 def test_a_coalesced_event_precedes_its_effect_and_a_burst_says_so(fleet, tab):

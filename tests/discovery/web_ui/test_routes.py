@@ -144,7 +144,7 @@ def test_values_have_their_writer_and_size(directory, fleet):
     }
     contents = ["green", None, "x" * 128, None]
     answer = read(directory, "/values", lambda answer: [row["value"] for row in answer["values"]] == contents)
-    assert answer["values"][0] == first
+    assert answer["values"][0] == first | {"encoding": "utf-8"}
     assert [row["preview"] for row in answer["values"][1:]] == [None, "x" * 128, "€" * 85 + "…"]
     assert [row["key"] for row in read(directory, "/values?q=end+web2")["values"]] == ["long"]
 
