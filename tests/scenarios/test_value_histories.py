@@ -82,7 +82,7 @@ RULES = {
         "exchange",
         "ValueExchange",
         "self.send_digest(self._peers.choose(1))",
-        "None",
+        "return",
         "Agreement",
     ),
     "different sums are compared": (
