@@ -150,6 +150,28 @@ def test_a_killed_run_leaves_a_checked_version_and_its_repetition_finishes(tmp_p
     assert len(list((tmp_path / "etc/.app.versions").iterdir())) == 2
 
 
+@pytest.mark.parametrize("name", ["KILL", "TERM"])
+def test_interrupted_reloads_neither_pile_up_nor_cost_the_last_working_version(tmp_path, name):
+    install(tmp_path, GOOD)
+    rejected = archive(member("a", b"3"))
+    for _ in range(4):
+        assert install(tmp_path, rejected, reload=f"test -e d || kill -{name} $PPID").returncode
+        assert len(list((tmp_path / "etc/.app.versions").glob("v*"))) <= 3
+    assert read(tmp_path) == (FILES if name == "TERM" else {"a": b"3"})
+    assert install(tmp_path, rejected, reload="cat a; test -e d").stdout == b"31"
+    assert read(tmp_path) == FILES
+
+
+def test_a_link_that_was_set_by_hand_after_an_interrupted_reload_stays(tmp_path):
+    install(tmp_path, GOOD)
+    install(tmp_path, archive(member("a", b"3")), reload="kill -9 $PPID")
+    (tmp_path / "hotfix").mkdir()
+    (tmp_path / "etc/app").unlink()
+    (tmp_path / "etc/app").symlink_to(tmp_path / "hotfix")
+    assert install(tmp_path, archive(member("a", b"bad"))).returncode == 1
+    assert (tmp_path / "etc/app").resolve() == tmp_path / "hotfix"
+
+
 @pytest.mark.root
 def test_the_check_of_root_sees_the_new_files_at_the_link_and_nobody_else_does(tmp_path):
     install(tmp_path, GOOD)
