@@ -20,8 +20,10 @@ from serfmp.cli.title import hide_secrets, show_command_line  # noqa: E402
 def program() -> NoReturn:
     """Run the command line of this process, and exit."""
     if sys.argv[1:] == ["--serve-task"]:  # no command for users: only serfmp-tasks@.service runs it
+        _import_msgspec_alone()
         from serfmp.system.task_server import serve
 
+        gc.freeze()
         gc.enable()
         serve()
         os._exit(0)
@@ -35,7 +37,7 @@ def program() -> NoReturn:
         prepare_signals("".join(sys.argv[1:2]))
     if hide_secrets(sys.argv) != sys.argv:
         show_command_line()
-    if sys.argv[1:2] == ["agent"] and "typing_extensions" not in sys.modules:
+    if sys.argv[1:2] == ["agent"]:
         _import_msgspec_alone()
     # Not earlier: during the import of click, signals would end an agent, and process lists would show secrets.
     from serfmp.cli.main import main
@@ -49,6 +51,8 @@ def program() -> NoReturn:
 
 def _import_msgspec_alone() -> None:
     """Keep msgspec from loading `typing_extensions` if that is installed. `typing` has all that msgspec needs."""
+    if "typing_extensions" in sys.modules:
+        return
     sys.modules["typing_extensions"] = None  # type: ignore[assignment]  # None makes the import fail
     import msgspec  # noqa: F401
 
