@@ -33,16 +33,16 @@ def measure(bench: Bench) -> None:
     consul = None if bench.is_short else conda_program("consul")
     table = bench.table(*bench.kinds[: 1 if bench.against is None else 2], *([CONSUL] if consul else []))
     keys, file = bench.choose(1000, short=20), bench.directory / "export.json"
-    file.write_text(json.dumps([{"key": f"app/key-{n}", "flags": 0, "value": _random(300)} for n in range(keys)]))
+    file.write_text(json.dumps([{"key": f"app/key-{n}", "flags": 0, "value": random_text(300)} for n in range(keys)]))
     with own_network():
         for number, kind in enumerate(bench.turns(bench.choose(3, short=1), table.columns)):
             home = bench.directory / str(number)
             home.mkdir()
             if consul and kind == CONSUL:
-                with consul_server(consul, home, _random(32)) as pid:
+                with consul_server(consul, home, random_text(32)) as pid:
                     eventually(is_serving, 60, "Consul has a leader", ignoring=(OSError,), interval_s=0.2)
                     with closing(http.client.HTTPConnection(HTTP.host, HTTP.port)) as connection:
-                        in_a_row = _time_writes(partial(_put, connection))
+                        in_a_row = _time_writes(partial(put_consul, connection))
                     seconds, written = _run([consul, "kv", "import", f"@{file}"], {}, pid)
             else:
                 in_a_row, seconds, written = _import(bench, kind, home, file)
@@ -53,7 +53,8 @@ def measure(bench: Bench) -> None:
             table.add("… written to disk, MB", kind, written / 1e6)
 
 
-def _random(size: int) -> str:
+def random_text(size: int) -> str:
+    """Return `size` random bytes in base64."""
     return base64.b64encode(os.urandom(size)).decode()
 
 
@@ -65,7 +66,8 @@ def _time_writes(write: Callable[[str, bytes], object]) -> float:
     return time.monotonic() - begun
 
 
-def _put(connection: http.client.HTTPConnection, key: str, value: bytes) -> None:
+def put_consul(connection: http.client.HTTPConnection, key: str, value: bytes) -> None:
+    """Write a key in Consul."""
     connection.request("PUT", f"/v1/kv/{key}", value)
     if (answer := connection.getresponse().read().strip()) != b"true":
         raise RuntimeError(f"Consul answers a write with {answer!r}")
