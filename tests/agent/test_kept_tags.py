@@ -9,7 +9,6 @@ import pytest
 from serfmp.agent.kept_tags import FORMAT, restore_tags
 from serfmp.client import Client
 from serfmp.config.build import build_config
-from serfmp.errors import UserError
 from serfmp.process.packing import pack
 from serfmp.process.state_files import write_state
 from serfmp.system.host import boot_id
@@ -68,8 +67,18 @@ def test_a_recorded_file_opens_a_damaged_one_is_reported_and_a_newer_one_stays(t
     path.write_bytes(path.read_bytes()[:-1])
     assert restore(tmp_path, {"role": "replica"}) == ({"role": "replica"}, ["ERR"])
     write_state(str(path), FORMAT + 1, b"")
-    with pytest.raises(UserError, match="has format 2"):
-        restore(tmp_path, {})
+    assert restore(tmp_path, {"role": "replica"}) == ({"role": "replica"}, ["ERR"])
+    assert path.exists()
+
+
+@pytest.mark.parametrize(
+    ("boot", "expected"), [(boot_id(), "primary"), ("another boot", "replica")], ids=["same", "new"]
+)
+def test_with_only_a_snapshot_a_boot_undoes_all_changes(tmp_path, boot, expected):
+    settings = {"node_name": "n", "snapshot_path": f"{tmp_path}/snapshot", "tags": {"role": "replica"}}
+    config = build_config(settings, print)
+    write_state(f"{config.state_dir}/kept-tags", FORMAT, pack(["n", boot, config.tags, {"role": "primary"}]))
+    assert restore_tags(config, print) == {"role": expected}
 
 
 @pytest.mark.integration
@@ -152,6 +161,7 @@ def test_an_agent_keeps_drains_and_tags_beside_its_snapshot_and_members_only_in_
 @pytest.mark.integration
 def test_a_snapshot_in_a_shared_directory_does_not_prevent_the_start(launch, tmp_path):
     (tmp_path / "shared").mkdir()
+    write_state(f"{tmp_path}/shared/snapshot.state/kept-tags", FORMAT, pack(["n", boot_id(), {}, {"s3": "ready"}]))
     (tmp_path / "shared").chmod(0o777)
     agent = launch.serfmp("n", extra=[f"-snapshot={tmp_path}/shared/snapshot"])
     assert "state_dir" in run_command(agent, "drain").stderr
