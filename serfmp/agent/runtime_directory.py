@@ -44,7 +44,14 @@ from serfmp.errors import UserError, system_error_text
 from serfmp.system import files
 from serfmp.system.bus import PUBLIC
 from serfmp.system.host import network_identity
-from serfmp.system.paths import PRIVATE_MODE, SOCKET_PATH_LIMIT, advise_on_directory, containing_directory, open_file
+from serfmp.system.paths import (
+    PRIVATE_MODE,
+    SOCKET_PATH_LIMIT,
+    advise_on_directory,
+    containing_directory,
+    file_type,
+    open_file,
+)
 from serfmp.system.sockets import HAS_UNIX_SOCKETS
 from serfmp.text.digests import short_digest
 
@@ -226,7 +233,7 @@ class RuntimeDirectory:
 
         Return the new sockets' descriptors, or raise OSError or `UserError`.
         """
-        if not (self.is_whole and (self.path / _LOCK).exists()):
+        if not (self.is_whole and file_type(self.path / _LOCK)):
             self._lock.close()
             self._make()
         if not os.path.lexists(self.link):

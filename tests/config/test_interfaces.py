@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 import sys
 
 import psutil
 import pytest
 
-from serfmp.config.interfaces import interface_address, require_interface
+from serfmp.config.interfaces import interface_address, list_addresses, require_interface
 from serfmp.errors import UserError
 from tests.harness import Launcher, LoopbackAllocator, RpcError
 from tests.harness.network import NetworkNamespace
@@ -151,3 +152,12 @@ def test_an_agent_outside_its_allowed_networks_warns_and_joins_no_member(launch:
     with pytest.raises(RpcError, match=f"{other.bind} is outside allowed_networks"):
         agent.join(other)
     assert list(agent.members()) == ["agent"]
+
+
+def test_addresses_are_found_where_link_speeds_cannot_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> None:
+        raise OSError(errno.ENOTTY, "Inappropriate ioctl for device")
+
+    expected = {own.address for own in list_addresses()}
+    monkeypatch.setattr(psutil, "net_if_stats", refuse)
+    assert {own.address for own in list_addresses() if own.is_up} == expected != set()
