@@ -41,7 +41,8 @@ TOPICS: Final = {
     "DNS and HTTP": """
         discovery.dns.server:CLIENT_LIMIT discovery.http.api:CLIENT_LIMIT""",
     "RPC": """
-        io.rpc.server:CLIENT_LIMIT io.rpc.server:WAITING_LIMIT io.rpc.subscriptions:QUEUE_LIMIT""",
+        io.rpc.server:CLIENT_LIMIT io.rpc.server:WAITING_LIMIT io.rpc.subscriptions:QUEUE_LIMIT
+        io.rpc.unread_output:UNREAD_LIMIT""",
 }
 """The constants of each section of the page, in the order of its rows."""
 
