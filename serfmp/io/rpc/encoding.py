@@ -32,6 +32,14 @@ def encode_with_rows(body: Mapping[str, object], key: str, rows: Sequence[bytes]
     return b"".join((head, _array_packer.pack_array_header(len(rows)), *rows))
 
 
+def encode_with_lists(body: Mapping[str, object], lists: Mapping[str, Sequence[bytes]]) -> bytes:
+    """Like `encode_with_rows`, for several lists."""
+    parts = [_array_packer.pack_map_header(len(body) + len(lists)), *(pack(key) + pack(body[key]) for key in body)]
+    for key, rows in lists.items():
+        parts += pack(key), _array_packer.pack_array_header(len(rows)), *rows
+    return b"".join(parts)
+
+
 def encode_event(event: MembersChanged | UserEventReceived) -> bytes:
     """Encode a member or user event for an RPC stream."""
     label = event.kind.label

@@ -42,9 +42,10 @@ class Stage:
             self.loop,
             str(directory),
             "n1",
-            lambda: ({"rows": 7, **EMPTY}, MEMBERS),
+            lambda: ({"rows": 7, **EMPTY}, {"members": MEMBERS}),
             self.counters,
             lambda: None,
+            prepare=lambda: [None, None],  # each snapshot takes three iterations
         )
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._sockets: list[zmq.Socket[bytes]] = []
