@@ -24,6 +24,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from enum import Enum, Flag, StrEnum, auto
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -70,6 +71,9 @@ JUST_STARTED: Final = "the agent has just started, and no member has joined it"
 
 NOT_JOINED: Final = "the agent has not joined its cluster"
 """The message that describes `Staleness.JOINING`."""
+
+EXPIRED_AT_ONCE: Final = 1000
+"""Lost members that change in one step. After a restart all are due at the same time, which would delay probes."""
 
 _NAMES_SHOWN: Final = 3
 
@@ -284,29 +288,45 @@ class LossTracker(msgspec.Struct):
     """When the agent will stop suspecting a partition. Infinite while it lacks a majority."""
     is_outnumbered: bool = False
     """Whether the latest partition left this agent on the smaller side. False for an even split."""
+    fresh: dict[str, None] = {}
+    """The names of the members in `lost` that are `is_fresh`."""
     _reached: int = 0
 
     def note_loss(self, row: LostMember) -> None:
         """Record that a member has failed."""
         self.shortfall += row.member.name not in self.lost
-        self.lost[row.member.name] = row
-        self.on_change(row.member.name)
+        self.put(row.member.name, row)
+
+    def put(self, name: str, row: LostMember | None) -> None:
+        """Replace or remove an entry of `lost`, without changing the `shortfall`."""
+        if row is None:
+            del self.lost[name]
+        else:
+            self.lost[name] = row
+        if row is not None and row.is_fresh:
+            self.fresh[name] = None
+        else:
+            self.fresh.pop(name, None)
+        self.on_change(name)
 
     def fill_place(self, name: str) -> None:
         """Count one fewer missing member, because `name` joined, returned or left gracefully."""
         self.shortfall = max(0, self.shortfall - 1)
-        if self.lost.pop(name, None) is not None:
-            self.on_change(name)
+        if name in self.lost:
+            self.put(name, None)
 
-    def expire(self, now: float, started: float) -> None:
-        """Forget members lost for longer than `timeout`, and clear `is_fresh` once the startup grace period is over."""
-        for name, row in list(self.lost.items()):
-            if now >= row.at + self.timeout:
-                del self.lost[name]
-                self.on_change(name)
-            elif row.is_fresh and now >= started + GRACE:
-                self.note_loss(LostMember(row.member, row.at))
+    def expire(self, now: float, started: float) -> bool:
+        """Forget members lost for longer than `timeout`, and clear `is_fresh` once the startup grace period is over.
+
+        Return whether the caller must repeat this soon, because `EXPIRED_AT_ONCE` members were due.
+        """
+        is_late = now >= started + GRACE
+        due = (row for row in self.lost.values() if now >= row.at + self.timeout or (row.is_fresh and is_late))
+        rows = list(islice(due, EXPIRED_AT_ONCE))
+        for row in rows:
+            self.put(row.member.name, None if now >= row.at + self.timeout else LostMember(row.member, row.at))
         self.shortfall = min(self.shortfall, len(self.lost))
+        return len(rows) == EXPIRED_AT_ONCE
 
     def follow_minority(self, now: float, alive: int, *, is_answered: bool, is_joining: bool) -> None:
         """Check whether the agent is on the minority side of a partition, and update `stale_until`.
@@ -359,7 +379,7 @@ def judge(now: float, facts: Facts, losses: LossTracker) -> Completeness:
         if is_waiting and not (facts.lacking_records or is_minority):
             return Completeness(Staleness.NEW)
     # After a restart of all hosts, the first two that meet have joined, but the others are still booting.
-    if facts.uptime < GRACE and (missing := [name for name, row in losses.lost.items() if row.is_fresh]):
+    if facts.uptime < GRACE and (missing := losses.fresh):
         names = f"{counted(len(missing), 'member')} since it started ({first_few(missing, _NAMES_SHOWN)})"
         reason = f"the agent has not been able to reach {names}"
         return Completeness(Staleness.MISSING, reason, facts.has_last_known, is_outnumbered)
@@ -368,7 +388,7 @@ def judge(now: float, facts: Facts, losses: LossTracker) -> Completeness:
         reason = f"the agent has not fetched the services of {counted(facts.lacking_records, 'member')} yet"
         return Completeness(Staleness.FETCHING, reason, facts.has_last_known, is_outnumbered)
     if is_minority:
-        names = f"{counted(len(losses.lost), 'member')} ({first_few(list(losses.lost), _NAMES_SHOWN)})"
+        names = f"{counted(len(losses.lost), 'member')} ({first_few(losses.lost, _NAMES_SHOWN)})"
         reason = f"the agent has lost contact with {names}, and may be partitioned"
         return Completeness(Staleness.PARTITIONED, reason, facts.knows_lost, is_outnumbered)
     return Completeness()

@@ -22,6 +22,9 @@ from serfmp.process.packing import pack, unpack
 BATCH_SIZE: Final = 256 * 1024
 """Size in bytes at which a `FrameBatch` is full."""
 
+BATCH_FRAMES: Final = 256
+"""Number of frames at which a `FrameBatch` is full. Its receiver answers nothing until it has handled them all."""
+
 _HEADER: Final = struct.Struct(">IIQ")
 
 
@@ -86,7 +89,7 @@ def batch(bodies: Sequence[bytes]) -> Iterator[tuple[int, bytes]]:
     start = size = 0
     for end, body in enumerate(bodies, 1):
         size += len(body)
-        if size >= BATCH_SIZE or end == len(bodies):
+        if size >= BATCH_SIZE or end - start == BATCH_FRAMES or end == len(bodies):
             count = end - start
             yield count, body if count == 1 else encode(FrameBatch(list(bodies[start:end])))
             start, size = end, 0

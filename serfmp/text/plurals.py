@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection
+from itertools import islice
 
 
 def counted(number: int, singular: str, plural: str = "") -> str:
@@ -10,9 +11,9 @@ def counted(number: int, singular: str, plural: str = "") -> str:
     return f"{number} {singular if number == 1 else plural or singular + 's'}"
 
 
-def first_few(texts: Sequence[str], limit: int) -> str:
+def first_few(texts: Collection[str], limit: int) -> str:
     """Join at most `limit` strings and count the rest, as in `a, b and 20 more`."""
-    return ", ".join(texts[:limit]) + and_more(len(texts) - limit)
+    return ", ".join(islice(texts, limit)) + and_more(len(texts) - limit)
 
 
 def and_more(omitted: int, separator: str = " ") -> str:

@@ -6,6 +6,7 @@ import pytest
 
 from serfmp.model.members import Member, MemberStatus
 from serfmp.model.stale_view import (
+    EXPIRED_AT_ONCE,
     GRACE,
     NEW_TIME,
     Availability,
@@ -200,3 +201,14 @@ def test_a_first_host_whose_cluster_is_down_becomes_ready(uptime, awaits_seeds, 
         Staleness.JOINING,
         is_ready,
     )
+
+
+def test_many_lost_members_age_in_steps():
+    losses = LossTracker(TIMEOUT, lambda _name: None)
+    for number in range(EXPIRED_AT_ONCE + 1):
+        losses.note_loss(lost(str(number), is_fresh=True))
+    for now, remaining in (GRACE, losses.fresh), (TIMEOUT, losses.lost):
+        assert losses.expire(now, started=0.0)
+        assert len(remaining) == 1
+        assert not losses.expire(now, started=0.0)
+        assert not remaining
