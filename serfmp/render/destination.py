@@ -146,6 +146,10 @@ class Destination:
 
     def write(self, content: bytes, template: Template) -> None:
         """Replace the file."""
+        if len(content) > SIZE_LIMIT:  # the next render could not read it
+            raise UserError(
+                f"cannot write {self.path}: it would have {len(content)} bytes; the maximum is {SIZE_LIMIT}"
+            )
         uid, gid = find_owner(template.owner)
         with _explained("write" if not template.owner else f"write a file owned by {template.owner} to", self.path):
             os.close(replace_file(self.path, content, mode=template.mode, uid=uid, gid=gid, default_mode=NEW_MODE))
