@@ -15,8 +15,7 @@ from msgspec.structs import replace
 
 from serfmp.discovery.catalog import Catalog
 from serfmp.discovery.consul import objects
-from serfmp.discovery.consul.long_answer import LongAnswer
-from serfmp.discovery.consul.query import ConsulQuery, Selection
+from serfmp.discovery.consul.query import ConsulQuery, Selection, add_index
 from serfmp.discovery.http.answers import (
     RequestError,
     json_response,
@@ -28,6 +27,7 @@ from serfmp.discovery.http.answers import (
     to_json,
 )
 from serfmp.discovery.http.bodies import BodyCache
+from serfmp.discovery.http.long_answer import LongAnswer
 from serfmp.discovery.listings import CatalogNode, InstanceKey, ListedService, Listing
 from serfmp.io.http_messages import HttpRequest, HttpResponse, Wait
 from serfmp.model.members import MemberStatus
@@ -135,7 +135,13 @@ class ConsulRoutes:
             return selection.encode(host, [check for check in checks if state in {"any", check["Status"]}])
 
         key, index = f"state/{state}{selection.key}", catalog.services_index
-        build = partial(self._long_answer.request, request, key, index, self._bodies.join_in_steps(key, select, encode))
+        steps = self._bodies.join_in_steps(key, select, encode)
+
+        def build() -> HttpResponse | Wait:
+            return self._long_answer.request(
+                request, key, index, steps, lambda body: add_index(json_response(body), index)
+            )
+
         answer = request.result or query.answer(_STATES, index, build, waits_from=self._released_index)
         if isinstance(answer, Wait):
             return answer

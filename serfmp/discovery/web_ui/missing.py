@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, TypeAlias
 
 from serfmp.discovery.http.answers import describe_steps
+from serfmp.discovery.http.bodies import PARTS_PER_STEP
 from serfmp.model.members import MemberStatus
 from serfmp.model.owned_tags import MissingService, has_orchestration
 from serfmp.model.services.missing import read_missing
@@ -28,11 +29,18 @@ class MissingServices:
 
     def by_node(self) -> MissingByNode:
         """Return the missing services of each live member that has any."""
-        for name in self._catalog.hosts.keys() - self._read.keys():
-            member = self._catalog.hosts[name].member
-            may_expect = member.status is MemberStatus.ALIVE and has_orchestration(member.tags)
-            self._read[name] = read_missing(member.record) if may_expect else ()
+        for _ in self.read_in_steps():
+            pass
         return {name: missing for name, missing in self._read.items() if missing}
+
+    def read_in_steps(self) -> Iterator[bytes]:
+        """Decode the changed records, and yield b"" after every `PARTS_PER_STEP` of them."""
+        for number, name in enumerate(self._catalog.hosts.keys() - self._read.keys(), 1):
+            if host := self._catalog.hosts.get(name):
+                may_expect = host.member.status is MemberStatus.ALIVE and has_orchestration(host.member.tags)
+                self._read[name] = read_missing(host.member.record) if may_expect else ()
+            if number % PARTS_PER_STEP == 0:
+                yield b""
 
     def _forget(self, name: str, _host: object) -> None:
         self._read.pop(name, None)

@@ -6,7 +6,7 @@ It never waits. Members and instances are current, while handlers and rollouts c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
 from typing import TYPE_CHECKING, Any, Final
 
@@ -74,6 +74,10 @@ class OverviewRoute:
         news, pause = self._rollouts().watch(absent) if self._rollouts and may_ask else (None, WATCH_PERIOD)
         # With orchestration, only the survey tells whether a rollout is restarting a missing service.
         return news or RolloutNews(absent=() if self._rollouts else describe_absent(absent)), bool(news), pause
+
+    def prepare(self) -> Iterator[bytes]:
+        """Do the slow part of `first_event` ahead of it, yielding b"" between the steps."""
+        return self._missing.read_in_steps()
 
     def first_event(self) -> bytes:
         """Return the overview as a server-sent event, without asking any member. It saves a new page one request."""
