@@ -20,7 +20,9 @@ LIMIT_S: Final = 60.0
 ROOT: Final = Path(__file__).parents[2]
 
 
-def run_command(agent: Agent, *words: str, program: Sequence[str] = ()) -> "subprocess.CompletedProcess[str]":
+def run_command(
+    agent: Agent, *words: str, program: Sequence[str] = (), timeout_s: float = LIMIT_S
+) -> "subprocess.CompletedProcess[str]":
     """Run a command against an agent, with `program` or the command line of the agent's kind."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("SERF_")}
     return subprocess.run(
@@ -30,7 +32,7 @@ def run_command(agent: Agent, *words: str, program: Sequence[str] = ()) -> "subp
         cwd=ROOT,
         env={**inherited, "SERF_RPC_ADDR": str(agent.options.rpc)},
         text=True,
-        timeout=LIMIT_S,
+        timeout=timeout_s,
     )
 
 

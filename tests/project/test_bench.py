@@ -16,11 +16,11 @@ IN_CI = {"acks", "start"}
 SHORT_FORMS = [pytest.param(name, marks=[pytest.mark.release] * (name not in IN_CI)) for name in SECTIONS]
 
 
-def run_bench(*words):
+def run_bench(*words, timeout_s=220):
     command = [sys.executable, "-m", "scripts.bench", *map(str, words)]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as bench:
         try:
-            output, _ = bench.communicate(timeout=220)
+            output, _ = bench.communicate(timeout=timeout_s)
         finally:
             bench.terminate()  # ends its agents, too
     return bench.returncode, output
@@ -70,3 +70,15 @@ def test_a_section_with_peers_says_what_to_install(monkeypatch, tmp_path):
 def test_each_table_of_the_page_has_a_section():
     tables = re.findall(r"^<!-- bench: (.*) -->", (ROOT / "docs/internals/performance.md").read_text(), re.MULTILINE)
     assert sorted(tables) == sorted(set(tables) & set(SECTIONS)) != []
+
+
+@pytest.mark.integration
+@pytest.mark.root
+@pytest.mark.release
+@pytest.mark.quiet
+@pytest.mark.timeout(1000)
+def test_a_full_agent_lives_through_a_day_among_10000_members_without_a_stall():
+    code, output = run_bench("large_agent", timeout_s=900)
+    if "skipped: " in output:
+        pytest.skip(output.rpartition("skipped: ")[2])
+    assert code == 0, output

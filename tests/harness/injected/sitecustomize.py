@@ -12,6 +12,9 @@ contains the fault:
 
 With SERFMP_FSYNC_DELAY, each `os.fsync` takes so many seconds longer.
 
+With SERFMP_TURNS, each iteration of an event loop that takes 10 ms adds a line to that file: the milliseconds of CPU
+time and of wall time, and the process's title.
+
 With SERFMP_SYSTEM=posix it also takes away what macOS lacks. See `without_linux.py`.
 """
 
@@ -95,6 +98,24 @@ def _fsync_slowly(descriptor: int) -> None:
     time.sleep(float(os.environ["SERFMP_FSYNC_DELAY"]))
     FSYNC(descriptor)
 
+
+def _time_turns(path: Path) -> None:
+    from serfmp.process.loop import Loop
+
+    def run_timed(loop: Loop) -> None:
+        began = time.thread_time()
+        run_once(loop)
+        cpu, wall = 1000 * (time.thread_time() - began), 1000 * (loop.clock() - loop.polled_at)
+        if wall >= 10:
+            title = Path("/proc/self/cmdline").read_text(encoding="utf-8").partition("\0")[0]
+            with path.open("a", encoding="utf-8") as file:
+                file.write(f"{cpu:.0f} {wall:.0f} {title}\n")
+
+    run_once, Loop.run_once = Loop.run_once, run_timed
+
+
+if "SERFMP_TURNS" in os.environ:
+    _time_turns(Path(os.environ["SERFMP_TURNS"]))
 
 if "SERFMP_FSYNC_DELAY" in os.environ:
     os.fsync = _fsync_slowly
