@@ -2,7 +2,7 @@
 
 .venv/bin/python -m scripts.manual.limits >docs/reference/limits.md
 
-A constant's docstring says what is limited, and its comment what happens beyond the limit.
+A constant's docstring says what is limited, and in its second sentence what happens beyond the limit.
 """
 
 from __future__ import annotations
@@ -52,14 +52,13 @@ def describe(constant: str) -> str:
     module_name, _, path = constant.partition(":")
     module, (owner, _, name) = importlib.import_module(f"serfmp.{module_name}"), path.rpartition(".")
     values = {field.name: field.default for field in structs.fields(getattr(module, owner))} if owner else vars(module)
-    # The comment follows the value, or is a sentence above it.
-    declaration = rf"(?:# Beyond it, (.*)\.\n *)?\b{name}: .*?(?:# beyond it, (.*))?\n *"
-    docstring = r'"""Maximum (?:number of )?(.*?)\.[\s"]'
-    ((above, beside, subject),) = re.findall(declaration + docstring, inspect.getsource(module))
-    if not above and not beside:
-        raise ValueError(f"{constant} has no comment on what happens beyond it")
+    docstring = r'"""Maximum (?:number of )?([^"]*?)\.\s+Beyond it, ([^"]*?)\.[\s"]'
+    found = re.search(rf"\b{name}: .*\n *{docstring}", inspect.getsource(module))
+    if found is None:
+        raise ValueError(f"the second sentence of the docstring of {constant} must say what happens beyond it")
+    subject, effect = (" ".join(text.split()) for text in found.groups())
     value = show(values[name], is_size=bool(re.match("(total )?bytes|.* in bytes", subject)))
-    return f"| {subject[0].upper()}{subject[1:]} | {value} | {above or beside} |"
+    return f"| {subject[0].upper()}{subject[1:]} | {value} | {effect} |"
 
 
 def show(number: float, *, is_size: bool) -> str:

@@ -34,8 +34,8 @@ from serfmp.text.escaping import visible
 SELF: Final = "_self"
 """The internal name for the template variable `self`, which Jinja reserves."""
 
-REASON_LIMIT: Final = 200  # beyond it, the message is cut
-"""Maximum number of characters of the message of a template's `fail()`."""
+REASON_LIMIT: Final = 200
+"""Maximum number of characters of the message of a template's `fail()`. Beyond it, the message is cut."""
 
 _CALLED: Final = "()"
 """Suffix that distinguishes the method call `tags.items()` from the key lookup `tags.items`."""

@@ -55,11 +55,14 @@ if TYPE_CHECKING:
     from serfmp.process.detector_channel import DetectorChannel
     from serfmp.process.loop import Loop
 
-LISTED_LIMIT: Final = 50  # beyond it, older ones are left out, unless they are unfinished
-"""Maximum number of rollouts listed in the web UI."""
+LISTED_LIMIT: Final = 50
+"""Maximum number of rollouts listed in the web UI. Beyond it, older ones are left out, unless they are unfinished."""
 
-FOLLOWED_LIMIT: Final = 4  # beyond it, the answer is 503
-"""Maximum number of rollouts whose per-node status can be viewed concurrently in the web UI."""
+FOLLOWED_LIMIT: Final = 4
+"""Maximum number of rollouts whose per-node status can be viewed concurrently in the web UI.
+
+Beyond it, the answer is 503.
+"""
 
 PAUSE: Final = 1.5
 """Minimum seconds between the end of one rollout status refresh and the next."""

@@ -43,11 +43,11 @@ if TYPE_CHECKING:
     from serfmp.process.child import Child
     from serfmp.process.detector_channel import DetectorChannel
 
-COORDINATES_LIMIT: Final = 512  # beyond it, the map shows a sample
-"""Maximum number of members on the web UI's map."""
+COORDINATES_LIMIT: Final = 512
+"""Maximum number of members on the web UI's map. Beyond it, the map shows a sample."""
 
-EXPLAINED_LIMIT: Final = 32  # beyond it, the answer is 503
-"""Maximum number of members whose `/why` responses are cached at a time."""
+EXPLAINED_LIMIT: Final = 32
+"""Maximum number of members whose `/why` responses are cached at a time. Beyond it, the answer is 503."""
 
 LOCAL_PERIOD: Final = 0.5
 """Seconds for which local check results and `/why` responses are cached."""

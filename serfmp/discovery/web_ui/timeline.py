@@ -17,17 +17,23 @@ from serfmp.model.owned_tags import ORCHESTRATION_TAG, ORCHESTRATION_VALUE
 from serfmp.model.services.changes import find_changes
 from serfmp.model.services.instances import DRAIN_TAG, TAG_PREFIX, Instance, ServiceState, instances_of
 
-CHANGES_LIMIT: Final = 400  # beyond it, the oldest is dropped
+CHANGES_LIMIT: Final = 400
 """Maximum number of member changes in the web UI's timeline, and of service changes.
 
-They count separately, because one drain changes all instances of a host.
+Beyond it, the oldest is dropped. They count separately, because one drain changes all instances of a host.
 """
 
-EVENTS_LIMIT: Final = 100  # beyond it, the oldest is dropped
-"""Maximum number of user events in the web UI's timeline. A separate limit keeps them from displacing failures."""
+EVENTS_LIMIT: Final = 100
+"""Maximum number of user events in the web UI's timeline.
 
-TAG_CHANGES_LIMIT: Final = 100  # beyond it, the oldest is dropped
-"""Maximum number of tag changes in the web UI's timeline. Some hosts publish their load in a tag."""
+Beyond it, the oldest is dropped. A separate limit keeps them from displacing failures.
+"""
+
+TAG_CHANGES_LIMIT: Final = 100
+"""Maximum number of tag changes in the web UI's timeline.
+
+Beyond it, the oldest is dropped. Some hosts publish their load in a tag.
+"""
 
 DETAIL_LENGTH: Final = 120
 """Characters of a payload or a tag change that an entry's one-line `detail` has."""
@@ -41,8 +47,8 @@ GAP_TIME: Final = 5.0
 CATCH_UP_TIME: Final = 10.0
 """Seconds after a gap in which the agent may still be learning what happened during it."""
 
-AGE_LIMIT: Final = 24 * 3600.0  # beyond it, it is dropped
-"""Maximum age in seconds of an entry in the web UI's timeline."""
+AGE_LIMIT: Final = 24 * 3600.0
+"""Maximum age in seconds of an entry in the web UI's timeline. Beyond it, it is dropped."""
 
 INTERNAL_TAGS: Final = {DRAIN_TAG: "1", ORCHESTRATION_TAG: ORCHESTRATION_VALUE, RECORD_TAG: None}
 """The tags that agents set and the web UI hides, beside those of services. Any other value is an operator's own tag.

@@ -26,8 +26,11 @@ if TYPE_CHECKING:
 DROPPING_FOR: Final = 600.0
 """Seconds for which a handler stays in the `dropping` state after it loses an event."""
 
-NAMES_KEPT: Final = 8  # beyond it, further ones are only counted
-"""Maximum number of event names that are kept for a handler's lost or unfinished runs."""
+NAMES_KEPT: Final = 8
+"""Maximum number of event names that are kept for a handler's lost or unfinished runs.
+
+Beyond it, further ones are only counted.
+"""
 
 _NAME_LENGTH: Final = 120
 _NOTE_PREFIX: Final = "drops "

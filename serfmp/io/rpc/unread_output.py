@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
-UNREAD_LIMIT: Final = 64 * 1024 * 1024  # beyond it, the client that has not read for longest is closed
-"""Maximum number of bytes of answers that all RPC clients together have not read."""
+UNREAD_LIMIT: Final = 64 * 1024 * 1024
+"""Maximum number of bytes of answers that all RPC clients together have not read.
+
+Beyond it, the client that has not read for longest is closed.
+"""
 
 SHARED_SIZE: Final = 64 * 1024
 """Minimum bytes of a buffer that is compared with the others."""

@@ -9,8 +9,8 @@ from serfmp.errors import UserError
 from serfmp.model.definitions import MAINTENANCE_PREFIX, Registration
 from serfmp.model.services.definition_rules import ID_RULE, find_definition_faults, is_id
 
-CHECKS_LIMIT: Final = 16  # beyond it, registration, startup or reload fails
-"""Maximum number of checks of a service."""
+CHECKS_LIMIT: Final = 16
+"""Maximum number of checks of a service. Beyond it, registration, startup or reload fails."""
 
 
 def validate_registration(registration: Registration, own_address: str) -> None:

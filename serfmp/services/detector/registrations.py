@@ -37,8 +37,8 @@ from serfmp.wire.address import to_text
 RESTORED_TIME: Final = 10.0
 """Seconds that a registered TCP or HTTP check has to produce its first result before turning critical."""
 
-OUTPUT_LIMIT: Final = 1024  # beyond it, the beginning is kept
-"""Maximum number of characters of a heartbeat's output or a maintenance reason."""
+OUTPUT_LIMIT: Final = 1024
+"""Maximum number of characters of a heartbeat's output or a maintenance reason. Beyond it, the beginning is kept."""
 
 
 class _Deadline(StrEnum):

@@ -24,8 +24,8 @@ from serfmp.process.loop import Loop
 READERS: Final = 4
 """Number of threads that read the env files of checks, so that a file on a hung mount fails only its own checks."""
 
-FILES_LIMIT: Final = 1024  # beyond it, the runs of further checks fail
-"""Maximum number of different env files of checks that wait to be read."""
+FILES_LIMIT: Final = 1024
+"""Maximum number of different env files of checks that wait to be read. Beyond it, the runs of further checks fail."""
 
 _Reading = tuple[dict[bytes, bytes], list[str]]
 """The variables of a file, and the warnings about it."""
