@@ -13,10 +13,11 @@ from collections.abc import Mapping
 from typing import Any, Final, Self
 
 from serfmp.client import calls
-from serfmp.client.calls import Call, CommandCall
+from serfmp.client.calls import Call
 from serfmp.client.errors import AgentError, ClientError, ErrorKind
 from serfmp.client.forks import FORKS
 from serfmp.client.link import AWAY, Connect, Link, LinkClient
+from serfmp.client.protocol import CommandCall
 from serfmp.model import rpc_commands as rpc
 
 TURN_POLL_S: Final = 0.5

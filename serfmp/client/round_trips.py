@@ -7,8 +7,9 @@ from operator import itemgetter
 from typing import Final
 
 from serfmp.client.blocking_client import Client
-from serfmp.client.calls import Call, CommandCall
+from serfmp.client.calls import Call
 from serfmp.client.errors import AgentError
+from serfmp.client.protocol import CommandCall
 from serfmp.model.rpc_commands import CoordinateQuestion
 from serfmp.wire.coordinate import distance_ns
 

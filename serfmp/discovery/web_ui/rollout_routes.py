@@ -278,9 +278,9 @@ class RolloutRoutes:
             "absent": {**report.plan.absent, **ClusterView(members).find_absent(report.nodes)},
         }
         if not replies:  # they may all be restarting, so it is not `stopped`, and advice to resume could be wrong
-            error = f"No node of rollout {rollout} is responding"
+            cause = f"No node of rollout {rollout} is responding"
             unknown = {**summary, "status": "unknown", "status_text": "unknown"}
-            return {**fields, "error": error, "rollout": unknown, "problems": [error], "advice": []}, len(living)
+            return {**fields, "error": cause, "rollout": unknown, "problems": [cause], "advice": []}, len(living)
         advice = yield from next_steps.find_remedies(report, desired, members)
         return {
             **fields,
