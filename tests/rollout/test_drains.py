@@ -105,7 +105,9 @@ def checked(name, text, *, drained=()):
 def test_a_failing_role_is_no_substitute():
     primary, replica = "p:primary+ r:replica-", "p:primary- r:replica+"
     members = checked("a", primary), checked("b", replica), checked("c", replica)
-    assert plan(*members).listed == (NO_SUBSTITUTE, "", "")
+    with pytest.raises(UserError, match="a has the only instance of web tagged primary"):
+        plan(*members)
+    assert plan(*members, is_rollback=True).listed == (NO_SUBSTITUTE, "", "")
 
 
 def test_a_dead_worker_does_not_suppress_the_choice():

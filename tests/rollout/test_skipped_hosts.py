@@ -141,13 +141,17 @@ def test_a_fleet_that_was_listed_by_name_is_rolled_back_even_if_a_host_is_down()
     assert [name for name, payload in fleet.installed().items() if payload == b"v1"] == ["a", "b", "c"]
 
 
-def test_named_hosts_are_no_fleet_if_another_host_has_run_the_handler():
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_named_hosts_are_no_fleet_if_another_host_may_have_run_the_handler(is_silent):
     fleet = listed_by_name()
-    fleet.deploy(b"v2", nodes=["d"])
+    if is_silent:
+        fleet.nodes["d"].receive = lambda _query, _respond: None
+    else:
+        fleet.deploy(b"v2", nodes=["d"])
 
     def refuse():
         with pytest.raises(UserError) as refusal:
             yield from rollback.find_options({}, fleet.desired(), fleet.world.members())
         return str(refusal.value)
 
-    assert "only some of the nodes" in fleet.inquire(refuse())
+    assert "others may have run" in fleet.inquire(refuse())
