@@ -11,8 +11,14 @@ from typing import Final
 UNREAD_LIMIT: Final = 64 * 1024 * 1024
 """Maximum number of bytes of answers that all RPC clients together have not read.
 
-Beyond it, the client that has not read for longest is closed.
+Beyond it, clients that have not read for a second are closed; at three times as much, also others.
 """
+
+READING_TIME: Final = 1.0
+"""Seconds since its last read for which a client counts as reading."""
+
+READING_FACTOR: Final = 3
+"""Factor by which clients that are all reading may exceed `UNREAD_LIMIT`, as while a store changes under them."""
 
 SHARED_SIZE: Final = 64 * 1024
 """Minimum bytes of a buffer that is compared with the others."""
