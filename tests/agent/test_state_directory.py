@@ -87,7 +87,7 @@ def test_damaged_files_are_set_aside_and_values_return_from_another_member(launc
     files = [file for file in (tmp_path / "state").iterdir() if "." not in file.name]
     assert len(files) >= 2
     for file in files:
-        file.write_bytes(file.read_bytes().replace(b"\n", b"\n\n", 1))
+        file.write_bytes(file.read_bytes()[:-1])
     again = start(launch, tmp_path / "state", join=[other], bind=agent.bind)
     for file in files:
         again.wait_log(f"{file} is corrupt; renamed it to {file.name}.damaged", DEADLINE_S)

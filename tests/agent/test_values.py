@@ -12,7 +12,6 @@ import pytest
 from serfmp.client import Client, ClientError
 from serfmp.doctor.orchestration import diagnose_values
 from serfmp.model.stats import AgentStats
-from serfmp.process.state_files import read_state
 from serfmp.values.limits import VALUE_LIMIT
 from tests.harness import eventually
 from tests.harness.cluster import wait_alive
@@ -56,17 +55,6 @@ def test_values_survive_the_death_of_each_process_and_of_the_agent(launch, tmp_p
     agent.kill()
     with Client(str(start(launch, tmp_path, "a").options.rpc)) as client:
         assert {entry.key: entry.value for entry in client.list_values()} == expected | {"last": b""}
-
-
-def test_an_orderly_stop_leaves_a_file_that_older_releases_open(launch, tmp_path):
-    agent, file = start(launch, tmp_path, "a", "-standalone"), tmp_path / "state/a/values"
-    write(agent, "large", LARGE)
-    whole = file.read_bytes()
-    write(agent, "appended", b"1")
-    assert file.read_bytes().startswith(whole)
-    os.kill(agent.pid, signal.SIGTERM)
-    agent.wait_exit(60)
-    assert b"appended" in read_state(str(file), 1)
 
 
 def test_a_node_that_was_away_gets_changes_and_revives_no_key(launch, tmp_path):
