@@ -201,6 +201,7 @@ def test_a_python_handler_that_shares_its_process_keeps_its_released_identity() 
         ("member-join, member-leave,query", ["member-join", "member-leave", "query"]),
         ("key:a,value:b/", ["key:a", "value:b/"]),
         ("user:a,b", ["user:a,b"]),
+        ("user:ban , user:unban", ["user:ban", "user:unban"]),
     ],
 )
 def test_an_entry_of_on_may_list_several_filters(entry, filters):

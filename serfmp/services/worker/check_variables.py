@@ -6,6 +6,7 @@ are masked before anything is stored or logged, and before the output is cut, wh
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Final
@@ -26,6 +27,8 @@ READERS: Final = 4
 
 FILES_LIMIT: Final = 1024
 """Maximum number of different env files of checks that wait to be read. Beyond it, the runs of further checks fail."""
+
+_WORD: Final = "[A-Za-z0-9]{5,}"
 
 _Reading = tuple[dict[bytes, bytes], list[str]]
 """The variables of a file, and the warnings about it."""
@@ -140,12 +143,16 @@ class _MaskedRun(PreparedRun):
 
 
 def mask_values(text: str, values: list[str]) -> str:
-    """Return `text` without these values, their single lines, and the passwords of the URLs among them."""
+    """Return `text` without these values, their lines and long words, and the passwords of the URLs among them.
+
+    A program that misreads a URL or a quoted password prints only a piece of it, as psql does up to a slash.
+    """
     if not text:
         return text
     from serfmp.text.redaction import find_by_shape, redact
 
     parts = {part for value in values for part in (value, *value.splitlines(), *find_by_shape(value))}
+    parts.update(word for value in values for word in re.findall(_WORD, value))
     return redact(text, parts, is_foreign=True)
 
 

@@ -22,6 +22,9 @@ KEY = "cg8StVXbQJ0gPvMd9o7yrg=="
         ("postgres://app:hunter@db/app", "bad password hunter", "bad password (secret)"),
         ("first line\nsecond line", "near second line", "near (secret)"),
         ("back\\slash", repr("back\\slash"), "'(secret)'"),
+        ("postgres://app:Sword9/x@db/app", 'invalid integer "Sword9"', 'invalid integer "(secret)"'),
+        ("sword fishes", "sleep: invalid time 'fishes'", "sleep: invalid time '(secret)'"),
+        ("swordäfishes", repr("swordäfishes".encode()), "b'(secret)\\xc3\\xa4(secret)'"),
         ("", "text", "text"),
     ],
 )
