@@ -141,10 +141,12 @@ def test_a_fleet_that_was_listed_by_name_is_rolled_back_even_if_a_host_is_down()
     assert [name for name, payload in fleet.installed().items() if payload == b"v1"] == ["a", "b", "c"]
 
 
-@pytest.mark.parametrize("is_silent", [False, True])
-def test_named_hosts_are_no_fleet_if_another_host_may_have_run_the_handler(is_silent):
+@pytest.mark.parametrize("other", ["has run it", "is silent", "is down"])
+def test_named_hosts_are_no_fleet_if_another_host_may_have_run_the_handler(other):
     fleet = listed_by_name()
-    if is_silent:
+    if other == "is down":
+        fleet.lose("d")
+    elif other == "is silent":
         fleet.nodes["d"].receive = lambda _query, _respond: None
     else:
         fleet.deploy(b"v2", nodes=["d"])

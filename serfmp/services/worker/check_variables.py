@@ -152,7 +152,9 @@ def mask_values(text: str, values: list[str]) -> str:
     from serfmp.text.redaction import find_by_shape, redact
 
     parts = {part for value in values for part in (value, *value.splitlines(), *find_by_shape(value))}
-    parts.update(word for value in values for word in re.findall(_WORD, value))
+    for value in values:
+        login = re.match(r"\w+://[^:]*:(.*)@", value)
+        parts.update(re.split("[/@]", login[1]) if login else re.findall(_WORD, value))
     return redact(text, parts, is_foreign=True)
 
 

@@ -23,6 +23,7 @@ KEY = "cg8StVXbQJ0gPvMd9o7yrg=="
         ("first line\nsecond line", "near second line", "near (secret)"),
         ("back\\slash", repr("back\\slash"), "'(secret)'"),
         ("postgres://app:Sword9/x@db/app", 'invalid integer "Sword9"', 'invalid integer "(secret)"'),
+        ("postgres://app:k3J/Zq9+x@db?connect_timeout=2", "connection: k3J, Zq9+x", "connection: (secret), (secret)"),
         ("sword fishes", "sleep: invalid time 'fishes'", "sleep: invalid time '(secret)'"),
         ("swordäfishes", repr("swordäfishes".encode()), "b'(secret)\\xc3\\xa4(secret)'"),
         ("", "text", "text"),
