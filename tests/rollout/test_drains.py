@@ -110,6 +110,10 @@ def test_a_failing_role_is_no_substitute():
     assert plan(*members, is_rollback=True).listed == (NO_SUBSTITUTE, "", "")
 
 
+def test_the_repair_of_a_dead_shard_needs_no_choice():
+    assert plan(checked("a", "x:one+ y:two-"), checked("b", "x:one+ y:two+")).task.drain == 5
+
+
 def test_a_dead_worker_does_not_suppress_the_choice():
     with pytest.raises(UserError, match="tagged az-1"):
         plan(checked("a", "x:az-1+ y:az-1-"), checked("b", "x:az-2+"))
