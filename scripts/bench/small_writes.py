@@ -36,9 +36,9 @@ def measure(bench: Bench) -> None:
     bench.require_root()
     consul = None if bench.is_short else conda_program("consul")
     table = bench.table(*bench.kinds[: 1 if bench.against is None else 2], *([CONSUL] if consul else []))
-    few, many, writes = 100, bench.choose(4000, short=200), bench.choose(300, short=5)
+    few, many, writes = 100, bench.choose(4000, short=200), bench.choose(40, short=5)
     with own_network():
-        for number, kind in enumerate(bench.turns(bench.choose(5, short=1), table.columns)):
+        for number, kind in enumerate(bench.turns(bench.choose(3, short=1), table.columns)):
             (home := bench.directory / str(number)).mkdir()
             with _consul(consul, home) if consul and kind == CONSUL else _agent(bench, kind, home) as store:
                 costs = [_measure_step(store, keys, writes) for keys in (range(few), range(few, many))]
